@@ -5,7 +5,11 @@ the state is in one of three places:
 
     the row is not delivered, and the task has not started   READY; no node is needed
     the run's history has a recorded outcome                 SUCCESSFUL or FAILED, as that outcome says
-    otherwise                                                the run's error, or its open attempt and its heartbeat
+    otherwise                                                the run's error, or the attempt that is in progress
+
+The run's main step is an activity that calls the task's function. While an attempt of it runs, it reports the outcome
+so far in its *heartbeat*. At the end it records the final outcome in the run's history. An `Outcome` is a dict, in
+which a missing status means READY.
 """
 
 from __future__ import annotations
@@ -35,24 +39,28 @@ if TYPE_CHECKING:
 def read(run_id: str, database: str) -> tuple[Call, Outcome] | None:
     """Return a task's call and its outcome so far; None if there is no such task. Raises `Unavailable`."""
     row = task_rows.undelivered(Database(database), run_id)
-    # After a restore, a row may be undelivered again, and its payload encrypted. That unpacks to no dict, so we must
-    # ask the node.
+    # The payload is the run's input, a dict. But after a restore from a backup, a row may be undelivered again with its
+    # payload encrypted. That unpacks to no dict, so we must ask the node.
     input = None if row is None else unpack(row.payload)
-    # The result for a task that still waits in the outbox. An empty `Outcome` means READY.
+    # What to return if the task turns out to be waiting in the outbox: its call, and READY.
     as_waiting = (_call_of(input), Outcome()) if isinstance(input, dict) else None
+    # A node marks a row as delivered only after it has started the run. So an undelivered row can belong to a task that
+    # `has_started`, and then the node knows more.
     if as_waiting is not None and row is not None and not row.has_started:
         return as_waiting
     try:
         view = node.show(run_id)
-        # All tasks are runs of this one workflow.
+        # Every task is a run of this one workflow, so a run of another workflow is no task.
         if view.name != DJANGO_TASK:
             return None
-        # The same history that the view describes. `raftoral retry` starts another, with the next *generation*.
+        # Retrying a run gives it a new history, with the next *generation* number. That may have happened since `show`,
+        # so ask for the history that the view describes.
         stored = node.history(run_id, generation=view.generation)
     except UnknownRun, ResultExpired:  # The cluster has no such run, but the row may be waiting.
         return as_waiting
     except Unavailable:
-        if roles.is_testing():  # Without a node of its own, a test has no delivered task.
+        # A test that has started no node cannot have delivered any task, so the id is unknown.
+        if roles.is_testing():
             return None
         raise
     events = [*map(history.decode, stored.events)]
@@ -72,12 +80,14 @@ def _outcome_of(view: RunView, events: Sequence[history.Event], times: Sequence[
     outcome_name = outcomes.part_name(view.generation)
     from_history = Outcome()
     for event, at in zip(events, times, strict=True):
-        # A finished task has stored its outcome with `remember`, under the name `part`.
+        # The task has finished, and has recorded its outcome under this name.
         if isinstance(event, history.Remembered) and event.part == outcome_name:
             return cast("Outcome", event.value)
-        # This event precedes the first attempt of a step that has waited in a queue.
+        # Before the first attempt of a queued step, the node records a *claim*. So the first claim shows that the task
+        # has started. One with `attempt` 0 announces no attempt, and does not count.
         if isinstance(event, history.AttemptClaimed) and event.attempt and not from_history:
-            # The attempt's heartbeat has the exact facts, but takes up to 2 s to arrive.
+            # The heartbeat has the exact times and the worker, but is sent only every 2 s. Until then, use the time of
+            # the claim.
             claimed_at = instant_of(at).isoformat()
             from_history = Outcome(
                 status=RUNNING,
@@ -85,14 +95,15 @@ def _outcome_of(view: RunView, events: Sequence[history.Event], times: Sequence[
                 last_attempted_at=claimed_at,
                 worker_ids=[outcomes.UNKNOWN_WORKER],
             )
-    if view.error is not None:  # An operator has ended the run.
+    # The run has failed before the task recorded an outcome, as when an operator ends it.
+    if view.error is not None:
         outcome = outcomes.failed(from_history, WorkflowFailed(view.error.name, view.error.message))
         return outcome | Outcome(finished_at=instant_of(view.ended_at or 0).isoformat())
     for attempt in view.attempts:
-        # A running attempt sends its outcome so far as its heartbeat.
+        # `attempts` describes the pending steps. The run has one at a time, so the first entry decides.
         from_heartbeat = cast("Outcome", attempt.heartbeat or {})
-        # The task is not running if its step waits: in its queue, for a thread or process, for its next attempt, or for
-        # an operator ("parked").
+        # The task is not running while its step waits: in its `queue`, for a thread or process (`waits_for`), for its
+        # next attempt (`next_ms`), or for an operator ("parked").
         if attempt.queue or attempt.waits_for or attempt.next_ms or view.status == "parked":
             return from_heartbeat | Outcome(status=READY)
         return from_heartbeat or from_history

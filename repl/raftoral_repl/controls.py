@@ -8,7 +8,8 @@ does not cancel it at 10:00: the limit is suspended while a run needs an operato
 decision. The planned start and the limit, the run's *alarms*, are not in its history, so `alarms_of` takes them from
 the run's view. The rules are those of `raftoral.machines.runs.alarms`.
 
-A *generation* is one history of a run id. A *parked* run is blocked, for example by a bug.
+A *generation* is one history of a run id; a run that continues as new starts the next. A *parked* run is blocked, for
+example by a bug, and needs an operator too. So does a run while it awaits a child that needs one.
 """
 
 from __future__ import annotations
@@ -79,22 +80,25 @@ class Controls:
 
     def add(self, position: int, event: h.Event, time: int) -> None:
         """Record the generation's next event."""
+        # A `Paused` event has one of three meanings, by its reason: a delayed start, an operator's pause, or a wait for
+        # capacity, as in a queue.
         match event:
             case h.Paused(queued_runs.DELAYED):
                 self.is_delayed, self.is_paused = True, False
             case h.Paused(reason) if not is_pause_for_capacity(reason):
                 self.is_paused = True
-            # A wait in a queue also ends a delay or a pause.
+            # This `Paused` is a wait for capacity. Like `Resumed`, it shows that the delay or the pause is over.
             case h.Paused() | h.Resumed():
                 self.delayed_until = time if self.is_delayed else self.delayed_until
                 self.is_delayed = self.is_paused = False
-            # A run that is cancelled before it has started ends without its code.
+            # No `Resumed` follows these. `unadmitted` means that the run was cancelled before it could start.
             case h.CancelRequested(unadmitted=True) | h.RunEnded():
                 self.is_delayed = self.is_paused = False
             case h.AttemptFailed() if event.held:
                 self._held.add(event.path)
             case h.StepResolved() | h.ActivityEnded() | h.StepSkipped():
                 self._held.discard(event.path)
+            # The run awaits a child from its request, unless it is detached, until it ends or the run gives it up.
             case h.ChildRequested(detached=False):
                 self.awaited_until[event.path] = NEVER
             case h.ChildEnded() | h.ChildAbandoned(awaited=False):
@@ -121,7 +125,8 @@ class Controls:
         Its step was requested by the event at ``position``, and the attempt would be ``due`` then without pauses.
         """
         for each in self._stops:
-            # An attempt that had started before the pause is not affected by it.
+            # A stop delays the attempt if the step was requested after the stop began, or if the attempt is due after
+            # that. Otherwise the attempt had started already, and is not affected.
             if position >= each.position or due > each.start:
                 due = max(due, each.end)
         return due
@@ -132,7 +137,8 @@ def needed_operator_until(run: History | ForkRun, until: int = NEVER) -> int:
     controls = run.controls
     ends = [each.end for each in controls.operator_waits if each.start <= until]
     for path, child in run.children.items():
-        # The run's own next generation is stored among its children, and always counts.
+        # `children` also has the run's own next generation, which shares its `newest` one, and counts without a time
+        # limit. A real child counts only for as long as the run has awaited it.
         is_next_generation = child.newest is run.newest
         awaited = NEVER if is_next_generation else controls.awaited_until.get(path, 0)
         ends.append(needed_operator_until(child, min(until, awaited)))
@@ -146,6 +152,7 @@ def is_overdue(event: h.Event) -> bool:
 
 def alarms_of(history: History, view: RunView | None) -> Alarms:
     """Return the alarms of a recorded run, as far as they are known."""
+    # The view has the planned start, if it still knows one. Otherwise take the time at which the delay ended.
     starts_at = (view and view.starts_at) or history.controls.delayed_until
     if view is None or not (limit := view.cancel_after_ms):
         return Alarms(starts_at)

@@ -15,8 +15,14 @@ The *general path* is the rest of `raftoral.convert`, which defines the result. 
 or raises to *decline* the whole value. Its *purpose* says whether the bytes are `STORED` in a history with tags for
 their classes, `COMPARED` with a recorded call, `PLAIN` data without tags, or not needed (`COPIED`).
 
-The walk is compiled once for each declared type. A `Shape` lists the classes that the type allows, and a `_Table` has a
-function for each, its `Take`. An object's *row* is a dict of its fields, and its *marks* are flags for each field.
+The purposes are numbers, and ``purpose >= PLAIN`` means `PLAIN` or its stricter variant, `WITHOUT_FLOATS`.
+
+The walk is compiled once for each declared type. A `Shape` lists the classes that the type allows, each with a *member*
+that describes its content. A `_Table` has a function for each of these classes, its `Take`. To *take* a value is to
+check it, to put its form into the parent container, and to note its copy. An *atom* is an immutable value, like a date.
+
+A `Record` describes a class of objects, such as a dataclass. An object's *row* is a dict of its fields. Its *marks* are
+a byte for each field, which says whether the field holds its default (`IMPLIED`), or was left unset in a model.
 
 msgspec can crash the process if a list shrinks while Python code runs inside it, such as a hook or a time zone's
 method. So it gets no hook, and only containers whose items have been checked.
@@ -102,6 +108,7 @@ class Snapshot:
         self.is_read_back = True
         """Whether `copy` gives what a replay reads from the stored form."""
         self.seen: set[int] = set()
+        """The ids of the containers and objects that the walk has met."""
         self.copies: list[tuple[Any, Any, Any]] = []
         """A container, a key, and what replaces the form there."""
         self.omissions: list[Callable[[], None]] = []
@@ -117,7 +124,9 @@ class Snapshot:
         is_sorted = self.purpose != STORED
         if (data := wire.pack_within(form, len(self.seen), is_sorted=is_sorted)) is not None:
             return data
-        self.measure()  # Its texts may be one huge object.
+        # The bytes have outgrown a bounded buffer. The value may refer to one long text very many times, so check its
+        # size before packing without a bound.
+        self.measure()
         return (wire.pack_sorted if is_sorted else wire.pack)(form)
 
     def copy(self) -> list[Any]:
@@ -155,6 +164,7 @@ class Snapshot:
     def measure(self) -> None:
         """Raise if the values are far too large, or contain themselves."""
         if not self._is_measured:
+            # A comparison ignores the *hidden* fields, which Pydantic excludes from its dumps.
             sizes.check_size([*self._values], with_hidden=self.purpose != COMPARED)
             self._is_measured = True
 
@@ -162,7 +172,9 @@ class Snapshot:
 class _Table:
     """The `Take` for each class at one place of a value; None for a class that needs nothing. Others get ``other``.
 
-    ``of_lists`` is the table of the items of a list at that place.
+    A *place* is, for example, one field of a class, or the items of one list. ``of_lists`` is the table of the items of
+    a list at that place. ``text``, ``integer`` and ``number`` are `str`, `int` and `float` if the place allows all
+    values of that class, and otherwise None. So ``type(value) is text`` tests both the value and the place.
     """
 
     __slots__ = ("by_class", "integer", "number", "of_lists", "other", "shape", "text")
@@ -172,6 +184,8 @@ class _Table:
         self.text, self.integer, self.number = shape.text, shape.integer, shape.number
         self.by_class: dict[type, Take | None] = {}
         self.other = _by_own_class(self, shape) if shape.kind is Any else _general(shape)
+        # The table for the items of each container class. The shape of `Any` is its own member, since its lists hold
+        # anything again.
         inner = {
             own: self if member is shape else _table_of(member)
             for own, member in shape.members.items()
@@ -188,6 +202,7 @@ def _root_table(kind: Any) -> _Table:
 
 
 def _table_of(shape: Shape) -> _Table:
+    """Return a table for a shape. The shapes that allow anything occur everywhere, and share theirs."""
     return _shared_table(shape) if shape.kind is Any else _Table(shape)
 
 
@@ -195,6 +210,11 @@ _shared_table: Final = cached(_Table)
 
 
 def _take_member(own: Any, member: Any, general: Take) -> Take | None:
+    """Return the `Take` for the class ``own``, or None if its values need nothing.
+
+    ``member`` is a `Record` for an object, `Fields` for a `TypedDict`, the table of a container's items, the allowed
+    values of a `Literal` or an enum, or None if any value of the class is allowed.
+    """
     if isinstance(member, Record):
         return _take_typed_object(member)
     if isinstance(member, Fields):
@@ -204,17 +224,24 @@ def _take_member(own: Any, member: Any, general: Take) -> Take | None:
             return _take_map(_items_taker(member), general)
         return _take_list(member) if own is list else _take_tuple(member)
     if own in SCALARS and member is not None:
+        # A `Literal`. An integer beyond 64 bits is not its own form, so it is left out, and takes the general path.
         return _take_choice({it for it in member if own is not int or are_plain([it])}, general)
+    # A huge `int` and a `float` that is not finite have other forms, so numbers are checked like atoms.
     needs_no_check = own in SCALARS - {int, float}
     return None if needs_no_check else _take_atom(own, member, general)
 
 
 def _by_own_class(table: _Table, shape: Shape) -> Take:
-    """Return the `Take` for the classes that a value without a declared type has, beyond those of its shape."""
+    """Return the `Take` for the classes that the table of an `Any` or undeclared place does not list.
+
+    Such a place can hold any class, so the `Take` for each is chosen when the walk first meets it.
+    """
     general = _general(shape)
 
     @cached
     def choose(own: Any) -> Take:
+        # `UNTYPED` means that no type was declared. Only there do enums and objects get a shortcut; under a declared
+        # `Any` they take the general path.
         if is_uuid(own) or (shape is UNTYPED and enum_members(own)):
             return _take_atom(own, enum_members(own) or None, general)
         if shape is UNTYPED and (record := record_of(own)):
@@ -238,6 +265,8 @@ def _general(shape: Shape) -> Take:
 
     def take(value: Any, parent: Any, key: Any, snapshot: Snapshot, _depth: int) -> None:
         snapshot.measure()
+        # The part is not copied: the copy gets the original. That may differ from what a replay reads, and is a true
+        # copy only if the part is immutable.
         snapshot.is_read_back = False
         snapshot.is_copyable &= type(value) in forms.IMMUTABLE
         snapshot.copies.append((parent, key, value))
@@ -249,6 +278,7 @@ def _general(shape: Shape) -> Take:
             parent[key] = forms.compared_twice(value, snapshot.omissions)
         elif snapshot.purpose >= PLAIN:
             parent[key] = forms.plain(value)
+        # `COPIED` needs no form, only the copy.
         elif not snapshot.is_copyable:
             raise Declined
 
@@ -256,6 +286,8 @@ def _general(shape: Shape) -> Take:
 
 
 def _take_choice(allowed: set[Any], general: Take) -> Take:
+    """Return the `Take` of a `Literal`, whose ``allowed`` constants are their own forms."""
+
     def take(value: Any, parent: Any, key: Any, snapshot: Snapshot, depth: int) -> None:
         if value not in allowed:
             general(value, parent, key, snapshot, depth)
@@ -264,6 +296,7 @@ def _take_choice(allowed: set[Any], general: Take) -> Take:
 
 
 def _take_atom(own: Any, members: list[Any] | None, general: Take) -> Take:
+    """Return the `Take` of an immutable class. For an enum, ``members`` are the allowed members."""
     by_purpose, as_read = forms.of_atoms(own, members), forms.AS_READ.get(own)
 
     def take(value: Any, parent: Any, key: Any, snapshot: Snapshot, depth: int) -> None:
@@ -271,6 +304,7 @@ def _take_atom(own: Any, members: list[Any] | None, general: Take) -> Take:
             general(value, parent, key, snapshot, depth)
         elif form is not value:
             parent[key] = form
+            # Storing changes some atoms, such as the class of a time's zone. The copy must be what a replay would read.
             copy = as_read(value) if as_read and snapshot.purpose == STORED else value
             snapshot.copies.append((parent, key, copy))
 
@@ -278,9 +312,9 @@ def _take_atom(own: Any, members: list[Any] | None, general: Take) -> Take:
 
 
 # ------------------------------------------------------------------ containers
-# A container is copied before it is checked, so a thread that changes it cannot make the bytes invalid. The loops
-# test the usual scalars themselves, because a call for each would double their cost. Python compares small
-# integers fastest.
+# A container is copied before it is checked, so a thread that changes it cannot make the bytes invalid. The loops test
+# strings and small numbers themselves, because a call for each would double their cost. The bound of a billion is far
+# inside 64 bits: CPython compares integers below 2**30 fastest, and a larger one just gets its `Take`.
 def _take_list(items: _Table) -> Take:
     text, integer = items.text, items.integer
     take_for, other = items.by_class.get, items.other
@@ -311,12 +345,16 @@ def _take_tuple(items: _Table) -> Take:
 
     def take(value: Any, parent: Any, key: Any, snapshot: Snapshot, depth: int) -> None:
         start = len(snapshot.copies)
-        if id(value) in snapshot.seen:  # Sharing it is harmless, except for its size.
+        # A tuple that occurs twice is immutable, so `take_list` must not count it as a shared part. But it is copied
+        # each time, so check the size.
+        if id(value) in snapshot.seen:
             snapshot.seen.remove(id(value))
             if value:
                 snapshot.measure()
         take_list(value, parent, key, snapshot, depth)
         copy = parent[key]
+        # `take_list` has left a list of forms. The copy must be a tuple, so its items are put in place here, and not in
+        # `Snapshot.copy`.
         form = snapshot.settle(copy, start)
         parent[key] = forms.tagged(tag_of(tuple), form, snapshot.purpose)
         snapshot.copies.append((parent, key, tuple(copy)))
@@ -345,6 +383,7 @@ def _items_taker(items: _Table) -> Callable[[Any, Snapshot, int], None]:
 
 
 def _take_typed_dict(fields: Fields, general: Take) -> Take:
+    """Return the `Take` of a `TypedDict`. A key that it does not declare may hold anything."""
     tables, others = {key: _table_of(it) for key, it in fields.shapes.items()}, _table_of(ANY)
 
     def take_items(copy: Any, snapshot: Snapshot, depth: int) -> None:
@@ -359,6 +398,8 @@ def _take_typed_dict(fields: Fields, general: Take) -> Take:
 
 
 def _take_map(take_items: Callable[[Any, Snapshot, int], None], general: Take) -> Take:
+    """Return the `Take` of a dict. One with a key that is no `str` is left to the general path."""
+
     def take(value: Any, parent: Any, key: Any, snapshot: Snapshot, depth: int) -> None:
         copy = value.copy()
         if copy and not _ONLY_STR.issuperset(map(type, copy)):
@@ -383,6 +424,9 @@ def _take_map(take_items: Callable[[Any, Snapshot, int], None], general: Take) -
 # ------------------------------------------------------------------ objects
 @cached_by_type
 def _take_typed_object(record: Record) -> Take:
+    """Return the `Take` of a declared class, which checks each field against its declared type."""
+    # The fields that allow any `str` get a loop of their own, with a single test. For each other field, `others` has
+    # its name and the parts of its table, so that the loop looks up no attribute.
     texts: list[str] = []
     others: list[tuple[str, Any, Any, Any, Take]] = []
     tables: dict[str, _Table] = {}
@@ -425,13 +469,17 @@ def _field_tables(record: Record) -> dict[str, _Table]:
 
 
 def _field_table(shape: Shape, default: Any) -> _Table:
-    """Return the table of a field. No library validates a default, so ``count: int = None`` is common."""
+    """Return the table of a field, which also allows its ``default`` (``...`` if it has no constant one).
+
+    Defaults are usually not validated, so ``count: int = None`` is common, although None is no `int`.
+    """
     if type(default) in shape.members or not forms.is_own_form(default):
         return _table_of(shape)
     table = _Table(shape)
 
     def take_default(value: Any, parent: Any, key: Any, snapshot: Snapshot, depth: int) -> None:
-        snapshot.is_read_back = False  # A replay converts the 0 of `price: float = 0`.
+        # For `price: float = 0`, the copy keeps the 0, whereas a replay reads 0.0.
+        snapshot.is_read_back = False
         if not is_default(value, default):
             table.other(value, parent, key, snapshot, depth)
 
@@ -442,14 +490,19 @@ def _field_table(shape: Shape, default: Any) -> _Table:
 def _take_object(
     record: Record, take_fields: Callable[[Any, Snapshot, int], None], general: Take
 ) -> Take:
+    """Return the `Take` of a class of objects. ``take_fields`` takes the values in an object's row."""
     tag, keys, all_keys, is_model = record.tag, record.keys, record.key_set, record.is_model
     build, has_dict = record.build, record.has_dict
+    # A *simple* class keeps its fields in `__dict__`, stores them under their own names, and has no hook for copying.
+    # Without defaults, no field can have the mark `IMPLIED`.
     needs_only_row = record.is_simple and not record.defaults
 
     def take(value: Any, parent: Any, key: Any, snapshot: Snapshot, depth: int) -> None:
         row = value.__dict__.copy() if has_dict else record.slots_of(value)
+        # A Pydantic model knows which fields were set explicitly. For any other object, all count as set.
         fields_set = value.__pydantic_fields_set__ if is_model else all_keys
         are_all_set = fields_set == all_keys
+        # The model has undeclared fields, or counts a name as set that is no field.
         is_unusual = is_model and (
             value.__pydantic_extra__ or not (are_all_set or fields_set < all_keys)
         )
@@ -462,7 +515,8 @@ def _take_object(
         snapshot.seen.add(address)
         if depth >= DEPTH_MAX:
             raise Declined
-        # Fast path: the object has no marks, so its row is its form.
+        # Fast path: the object has no marks, so its form is its row, with a tag if it is stored. Plain data has no
+        # objects, and `_form_of_row` declines them.
         if are_all_set and needs_only_row and snapshot.purpose < PLAIN:
             take_fields(row, snapshot, depth + 1)
             parent[key] = (MARK, tag, row) if snapshot.purpose == STORED else row
@@ -471,45 +525,60 @@ def _take_object(
             marks = record.marks(row, fields_set) if snapshot.purpose != COPIED else b""
             take_fields(row, snapshot, depth + 1)
             parent[key] = _form_of_row(record, snapshot, row, marks, start)
+        # The copy is a new object. If it has a `__dict__`, that is `row` itself, in which `Snapshot.copy` later
+        # replaces the forms.
         snapshot.copies.append((parent, key, build(row, all_keys if are_all_set else fields_set)))
 
     return take
 
 
 def _form_of_row(record: Record, snapshot: Snapshot, row: Any, marks: bytes, start: int) -> Any:
-    """Return the form of an object that has marks, slots, stored names, or hooks for its copy."""
+    """Return the form of an object that may have marks, or whose class is not simple.
+
+    The entries of ``snapshot.copies`` for its fields begin at ``start``.
+    """
     snapshot.is_copyable &= record.has_default_copy
     if snapshot.purpose == STORED and record.is_simple:
         return (MARK, record.tag, row, marks) if marks else (MARK, record.tag, row)
+    # The form may be changed below, so it must be another dict than `row`, from which the copy is built. An object with
+    # slots does not keep `row`, so the copies of its fields must be in place first.
     form = row.copy() if record.has_dict else snapshot.settle(row, start)
     names = record.layout.stored_keys
     if record.is_renamed:
         form = dict(zip(names, form.values(), strict=True))
     if snapshot.purpose == STORED and marks:
         return MARK, record.tag, form, marks
+    # A call is also compared without the fields that hold their defaults. `marks` lacks its trailing zeros, so it may
+    # be shorter than `names`.
     if implied := [name for name, mark in zip(names, marks, strict=False) if mark & IMPLIED]:
         snapshot.omissions.append(lambda: forms.remove(form, implied))
     return forms.tagged(record.tag, form, snapshot.purpose)
 
 
 # ------------------------------------------------------------------ many values of one class
-# A *column* has one field of all objects of a list. The loops over it run in C.
+# A *column* has one field of all objects of a list. The loops over it run in C: `deque(map(...), 0)` only runs the
+# `map` to its end.
 def _take_alike(items: list[Any], table: _Table, snapshot: Snapshot, depth: int) -> bool:
     """Take the items of a list at once, if they are scalars, or objects of one class. Return whether they were."""
     kinds = {*map(type, items)}
     if _are_final(items, kinds, table.shape, snapshot.purpose):
         return True
+    # Take the items one by one if their classes differ, or if the purpose allows no objects. Do so near the depth limit
+    # too: the functions below descend two levels, to fields and their lists, without checking it.
     if len(kinds) > 1 or snapshot.purpose >= PLAIN or depth >= DEPTH_MAX - 2:
         return False
     kind = kinds.pop()
     record = record_of(kind) if table.shape is UNTYPED else table.shape.members.get(kind)
     if not (isinstance(record, Record) and record.is_simple):
         return False
+    # Give up if an object holds more or less than its fields, or has been met before.
     if (taken := record.rows_of(items)) is None or not snapshot.meet_all(items):
         return False
     rows, fields_sets = taken
+    # Marks are possible if the class has defaults, or if some model has a field that is not set.
     has_marks = record.defaults or sum(map(len, fields_sets)) < len(rows) * len(record.keys)
     marks = [*map(record.marks, rows, fields_sets)] if has_marks else []
+    # Without a declared type, the fields count as undeclared too, and use the same table.
     tables = dict.fromkeys(record.keys, table) if table.shape is UNTYPED else _field_tables(record)
     columns = [*zip(*map(dict.values, rows), strict=True)]
     for (name, field_table), column in zip(tables.items(), columns, strict=True):
@@ -517,11 +586,13 @@ def _take_alike(items: list[Any], table: _Table, snapshot: Snapshot, depth: int)
         if not _are_final(column, kinds, field_table.shape, snapshot.purpose):
             _take_column(rows, name, column, kinds, field_table, snapshot, depth + 1)
     if marks:
+        # The last argument, `start`, matters only for objects with slots, which a simple class does not have.
         items[:] = map(partial(_form_of_row, record, snapshot), rows, marks, repeat(0))
     elif snapshot.purpose == STORED:
         items[:] = zip(repeat(MARK), repeat(record.tag), rows)
     else:
         items[:] = rows
+    # With a slice as its key, this one entry replaces all items of the list.
     snapshot.copies.append((items, slice(None), record.build_all(rows, fields_sets)))
     return True
 
@@ -536,6 +607,7 @@ def _take_column(
     depth: int,
 ) -> None:
     """Take the field ``name`` of some rows, which has the values ``column`` of the classes ``kinds``."""
+    # The field is a list in every row, and no list is shared. Copy them all, and take their items together.
     if kinds == {list} and table.of_lists is not None and snapshot.meet_all(column):
         lists = [*map(list.copy, column)]
         deque(map(setitem, rows, repeat(name), lists), 0)
@@ -571,6 +643,8 @@ def _take_lists(lists: list[list[Any]], table: _Table, snapshot: Snapshot, depth
         raise Declined
     if table.shape.plain.issuperset(map(type, chain.from_iterable(lists))):
         return
+    # A long list is taken at once if possible. The items of the other lists are pooled by class, so that a thousand
+    # orders with two items each still give long columns.
     places: dict[type, list[tuple[list[Any], int, Any]]] = defaultdict(list)
     for items in lists:
         if len(items) < _MANY or not _take_alike(items, table, snapshot, depth):
@@ -608,6 +682,8 @@ def _are_final(values: Sequence[Any], kinds: set[type], shape: Shape, purpose: i
         return {*values}.issubset(shape.members.get(str) or ())  # The constants of a `Literal`.
     if kinds == {shape.integer}:
         return bool(min(values) >= INT_MIN and max(values) <= INT_MAX)
+    # Only floats remain. A NaN or an infinity among them makes their sum not finite.
     if kinds != {shape.number} or purpose == WITHOUT_FLOATS or not isfinite(sum(values)):
         return False
+    # 3.0 is compared as 3, so a whole float is not its own form there.
     return purpose != COMPARED or not any(map(float.is_integer, values))

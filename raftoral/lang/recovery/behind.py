@@ -5,10 +5,11 @@ and the checker then runs on the repaired text. Its errors serve two purposes:
 
 - `refuted_lines`: a repair that does not type-check is withdrawn.
 - `independent_errors`: an error such as that of line 9 is mapped back to the original source, and reported together
-  with the syntax error. But not if a doubtful repair may have caused it.
+  with the syntax error. But not if an uncertain repair may have caused it.
 
 ``written`` is the original source, and ``guesses`` holds the repairs that were chosen for it, by line number. Repairs
-preserve line numbers.
+preserve line numbers. A repair is *complete* if it can be suggested as it is, and otherwise *uncertain*: it is
+unlikely, or has a placeholder for what the user must fill in.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ _WORD: Final = re.compile(r"[A-Za-z_]\w*")
 
 
 def _is_complete(guess: Guess) -> bool:
-    """Return whether a guess (a candidate repair) is a plausible, whole fix without placeholders."""
+    """Return whether a repair has edits, mends its whole line, is plausible, and has no placeholder."""
     has_gap = any(PLACEHOLDER in edit.text for edit in guess.edits)
     return bool(guess.edits) and guess.is_complete and not guess.is_unlikely and not has_gap
 
@@ -54,9 +55,12 @@ def refuted_lines(
 ) -> set[int]:
     """Return the lines whose repair does not type-check.
 
-    A rewrite of another language's syntax is kept if the errors in its line have fixes of their own. A blind
-    repair, which only makes the source parse, must leave no error. An unambiguous (safe) repair is kept despite errors
-    in its line.
+    An error in a repaired line counts against the repair as follows:
+
+    - A *safe* repair is the only plausible one, and is kept whatever errors its line has.
+    - A *blind* repair was found by inserting, deleting or replacing a token until the line parsed. An error refutes it.
+    - Any other repair, such as a rewrite of another language's syntax, is refuted only by an error that suggests no fix
+      of its own. Otherwise the line may simply have two mistakes.
     """
     lines = set()
     for error in errors:
@@ -97,7 +101,8 @@ def independent_errors(
     for error in errors:
         line, _ = repaired.place(error.span.start)
         index = line - 1
-        # If a `return` was blanked out, for example, its function now seems to lack one.
+        # An uncertain repair can change the control flow of its definition: if it has blanked out a `return`, the
+        # function seems to lack one. So in that definition, trust only the errors that depend on their own line.
         shares_definition = any(
             definition_starts[index] == definition_starts[n] for n in uncertain_lines
         )
@@ -154,6 +159,7 @@ def _map_to_original(error: Diagnostic, written: Source, repaired: Source) -> It
     """Map a diagnostic to the original source, dropping labels and fixes that refer to repaired text."""
 
     def place(span: Span) -> Span | None:
+        """Return the span in the original source, or None if a repair has changed its text."""
         start, end = (_original_offset(offset, written, repaired) for offset in span)
         if start is None or end is None or written.text[start:end] != repaired.text[slice(*span)]:
             return None
@@ -171,6 +177,7 @@ def _map_to_original(error: Diagnostic, written: Source, repaired: Source) -> It
         for fix in error.fixes
         if all(place(edit.span) for edit in fix.edits)
     )
+    # If a repair has changed the text of the error's own span, point to its first character.
     yield replace(
         error, span=place(error.span) or Span(start, start + 1), labels=labels, fixes=fixes
     )
@@ -185,6 +192,7 @@ def _original_offset(offset: int, written: Source, repaired: Source) -> int | No
     # A diff of very long lines would be slow.
     if max(len(old), len(new)) <= 2 * LINE_MAX:
         matcher = SequenceMatcher(a=old, b=new, autojunk=False)
+        # Each block is a stretch of `size` characters that both lines have, at these indexes. `column` counts from 1.
         for in_old, in_new, size in matcher.get_matching_blocks():
             if in_new <= column - 1 <= in_new + size:
                 return start + in_old + column - 1 - in_new

@@ -1,7 +1,16 @@
 """Debugger commands that open runs and code.
 
-A *route* is the sequence of step paths from the top-level run to a child run. A *fork* is an in-memory copy of a
-history with a change applied. Each command's docstring is its help text.
+The debugger replays a run's recorded events, its *history*, on some code. The `Session` holds what is open:
+
+- ``session.draft`` is the open source file, with its workflows (``codes``), or with the ``problem`` that keeps it from
+  loading.
+- ``session.run`` is the open run. Its ``root`` is the history of the top-level run, and ``current`` that of the run or
+  child that the user is in. A *route* is the sequence of step paths from the root to a child.
+- A history's *trace* is the record of its replay. It lists the *stops*, the points at which the debugger can stand.
+
+A *fork* is an in-memory copy of a history with a change applied, and has the original as its ``parent``.
+
+A command gets the ``rest`` of the line after its name, and yields lines of output. Its docstring is its help text.
 """
 
 from __future__ import annotations
@@ -41,13 +50,14 @@ def _open(session: Session, rest: str) -> Output:
         session.open_draft(rest[1:-1])
     elif (child_match := _find_child(session, rest)) is not None:
         route, path = child_match
+        # Load the child's history, and then make it the current one.
         session.child(route, path)
         session.enter((*route, path))
         yield from output.describe_stop(session)
         return
     else:
         target, _, code = rest.partition(" on ")
-        # A run that `preview` has named opens on the code with which it was compared.
+        # If `preview` has listed this run, open it on the previewed code by default, so that the difference shows.
         session.open(target, code or session.previewed.get(target))
     yield from output.describe_opened(session)
 
@@ -57,10 +67,14 @@ def _find_child(session: Session, name: str) -> tuple[Route, str] | None:
     if session.opened is None:
         return None
     run = session.run
+    # `tree` yields a history and all its descendants.
     for route, history in (*run.current.tree(run.route), *run.root.tree()):
         for path, stop_index in history.trace.child_stops.items():
             stop = history.trace.stops[stop_index]
+            # The event that requested the child, which has the child's id.
             event: Any = history.trace.events[stop.position]
+            # The path from the top-level run, such as `/ship/pack`, so `pack` and `ship/pack` both match. A route also
+            # has an entry for each time that a run has continued as new, which the user does not type.
             full_path = "/".join(("", *strip_restarts(route), path))
             if name == event.id or full_path.endswith(f"/{name}"):
                 return route, path
@@ -74,6 +88,7 @@ def _attach(session: Session, rest: str) -> Output:
     cluster = Cluster(url)
     cluster_url = cluster.shown_url
     try:
+        # Test the connection.
         cluster.runs(limit=1)
         # The node has responded, so swap. `finally` then closes the old connection, or the new one after a failure.
         cluster, session.sources.cluster = session.sources.cluster, cluster
@@ -91,11 +106,13 @@ def _runs(session: Session, rest: str) -> Output:
     filters: dict[str, Any] = {"limit": 20, "attributes": {}}
     for word in rest.split():
         name, equals, value = word.partition("=")
+        # A bare word is a status, such as `failed`, or else the name of a workflow.
         if not equals:
             filters["status" if word in get_args(Status) else "name"] = word
         elif name in ("version", "limit"):
             filters[name] = parse_number(value, name)
         else:
+            # Any other name is a checkpoint, a value that the run has published. The API calls those attributes.
             try:
                 filters["attributes"][name] = from_json(value)
             except InvalidInput:
@@ -103,6 +120,7 @@ def _runs(session: Session, rest: str) -> Output:
                 filters["attributes"][name] = value
     runs = session.sources.cluster.runs(**filters)
     for run in runs:
+        # Show why the run has failed, or else why it is stopped, or else what it waits for.
         reason = run.error.name if run.error else reword(run.reason) or waits_for(run, PYTHON)
         yield f"{run.id}  {run.name}@{run.version}  {run.status}  {reason}"
     if not runs:
@@ -121,9 +139,11 @@ def _preview(session: Session, rest: str) -> Output:
         number, _, rest = rest.removeprefix("limit=").partition(" ")
         limit = max(1, parse_number(number, "limit"))
     session.previewed = {}
+    # Each workflow of the open file, once. `preview` replays its finished runs on the file's code.
     for name in dict.fromkeys(each.definition.name for each in draft.codes):
         runs = session.sources.cluster.finished_runs(name, limit, rest.strip())
         found = preview(comparable(draft.workflow(name)), runs)
+        # Remember for `_open` which code the listed runs were compared with.
         session.previewed |= dict.fromkeys(found.named_runs(), draft.spec)
         yield from found.lines()
 
@@ -131,6 +151,7 @@ def _preview(session: Session, rest: str) -> Output:
 @command("follow")
 def _follow(session: Session, _: str) -> Output:
     """Print the events of a live run as they arrive, until the run ends or you press Ctrl-C."""
+    # `attached` says that the run was read from a cluster, and not from a file.
     is_fork, is_in_child = session.run.root.parent, session.run.route
     if not session.run.attached or is_fork or is_in_child:
         raise UsageError("`follow` works only in the recorded history of a run on a cluster")
@@ -154,6 +175,7 @@ def _replay(session: Session, on: str) -> Output:
     """Replay this history on another version or file, in a fork. The replay stops where the code diverges."""
     old = session.run.root
     trace = Trace(session.sources.code(session.run.view, on), old.trace.run_id, old.trace.history)
+    # The fork has the same events, and only another trace.
     new = replace(old, name=session.run.next_name, trace=trace, parent=old, change=f"replay {on}")
     session.switch(new, len(trace.stops) - 1)
     if not trace.problem:

@@ -6,7 +6,10 @@ once the wait is older than `OVERDUE_MS`. If the child does not exist, or ended 
 marked as blocked, with a reason that operators can see.
 
 The check is independent of `raftoral.runtime.control.delivery.send_queues`, so that it also finds that module's bugs.
-It reads one child at a time.
+It reads one child at a time, and reads it several times before it parks the parent.
+
+Each Raft group stores some of the runs. Its *executor* on this node keeps runs in memory (``cached``), each with its
+stored record (``core.run``) and the state of its code (``core.replay``).
 """
 
 from __future__ import annotations
@@ -75,9 +78,9 @@ class StalledParents:
             )
 
     def _overdue_wait(self, group: GroupId, run_id: RunId) -> ChildWait | None:
-        """Return a run's first pending step, if this node owns the run and that step is an overdue child."""
+        """Return a run's oldest pending step, if this node owns the run and that step waits for an overdue child."""
         executor = self._executors.get(group)
-        # The group or the run may have left this node during a wait.
+        # `_check` calls this again after each sleep, during which the group or the run may have left this node.
         cached = None if executor is None else executor.cached.get(run_id)
         if executor is None or cached is None or (replay := cached.core.replay) is None:
             return None
@@ -87,7 +90,8 @@ class StalledParents:
         # While a replay is catching up with the history, its pending steps are outdated.
         if cached.core.is_catching_up or not isinstance(wait, ChildWait):
             return None
-        # The wait is as old as the event that led to it. `settled_at` is when that event was appended.
+        # The wait's age is that of the event at the position where it began. If the history has no event there yet,
+        # take its last one. `settled_at` is when an event was appended.
         _, waiting_from = replay.wait_location(wait.path)
         position = Position(min(waiting_from, run.length - 1))
         since = runs.settled_at(self._routing.state(group), run, position)
@@ -101,17 +105,21 @@ class StalledParents:
         wait, why = self._overdue_wait(group, run_id), ""
         for _ in range(SIGHTINGS_MIN):
             await asyncio.sleep(CHECK_EVERY_S)
+            # The parent has stopped waiting for this child, or is no longer this node's concern.
             if wait is None or self._overdue_wait(group, run_id) is not wait:
                 return
             if not (why := await self._why_hopeless(group, wait)):
                 return
+        # Check once more, since the child's end may have arrived during the last read.
         if self._overdue_wait(group, run_id) is wait:
             executor = self._executors[group]
+            # The executor parks the run at its next check for stalled runs, with `why` in the reason.
             executor.stall_check.report(executor.cached[run_id], why)
 
     async def _why_hopeless(self, group: GroupId, wait: ChildWait) -> str:
         """Return why no end of the child will arrive, or an empty string if it may."""
-        # The group's log can be ahead of its clock, by this offset, after that clock was set back.
+        # The time in a group's log never goes back. So after a clock was set back, the log is ahead by an offset.
+        # Subtract that to get the time of day, with which the child's end is compared.
         now = self._executors[group].now() - group_time.offset(self._routing.state(group))
         try:
             child = await self._lookup.show(wait.id)

@@ -10,10 +10,11 @@ exceed the limit.
 
 - Only a *producer* is delayed: an activity of one workflow that has lately returned a large result. It stops being one
   `IDLE_PERIODS` after its last such result is stored.
-- An attempt that starts *reserves* the size of its activity's recent results, so that those that wait do not all start
-  at once. The reservation expires, so it limits the rate of starts, and never how many attempts run at a time.
+- A result counts only once it exists, so all 1,000 downloads could start as soon as there is room for one. Therefore an
+  attempt that starts *reserves* the size of its activity's recent results. The reservation expires within a period, so
+  it limits the rate of starts, and never how many attempts run at a time.
 - If the workflow races the step against a timer, the delay must not make that timer win. So an attempt waits for at
-  most `DEADLINE_SHARE` of the time until its run's first timer (`driver.urgency`).
+  most `DEADLINE_SHARE` of the time until its run's first timer.
 """
 
 from __future__ import annotations
@@ -36,7 +37,8 @@ if TYPE_CHECKING:
 PENDING_BYTES_MAX: Final = 64 * 1024 * 1024
 """The limit, however fast the log is."""
 RESERVED_PERIODS: Final = 0.8
-"""How long a reservation lasts. Below one period, so that the rate of starts rises until the log is busy."""
+"""How long a reservation lasts. With a whole period, attempts would start only as fast as the log was measured to be.
+With less they start a little faster, so the rate rises until the log is busy."""
 IDLE_PERIODS: Final = 2
 """How long an activity is throttled after its last large result is stored."""
 DEADLINE_SHARE: Final = 0.1
@@ -116,6 +118,7 @@ class Throttle(Runner):
     def add_result(self, attempt: Attempt, result: LargeResult) -> None:
         """Count a result for as long as it is pending."""
         now = self._loop.time()
+        # Polling stops when there is no producer, so the first one starts it again.
         if not self.producers:
             self._loop.call_later(_POLL_S, self._poll, now)
         if self._busy_since is None:
@@ -137,7 +140,8 @@ class Throttle(Runner):
     def run(self, attempt: Attempt, prepared: Any) -> None:
         """Pass an attempt and its ``prepared`` call to its real runner, ``attempt.runner``, once there is room."""
         producer = self.producers[producer_of(attempt)]
-        # The log has caught up with this activity.
+        # The log has stored all results of this activity, and no attempt waits before this one. So it starts without a
+        # reservation.
         if not (producer.waiting or any(each.is_pending() for each in producer.results)):
             attempt.runner.run(attempt, prepared)
             return
@@ -146,6 +150,7 @@ class Throttle(Runner):
             self._recount()
         if producer.waiting or self._is_full(producer):
             producer.waiting[attempt] = attempt.runner, prepared
+            # While it waits, the node's questions about it (`waits_for`, `withdraw`) must come here.
             attempt.runner = self
             self.note_change(attempt.context.run_id)
         else:
@@ -169,6 +174,7 @@ class Throttle(Runner):
         stored_per_period = self._period_s * self._stored_bytes / self._stored_in_s
         limit = min(stored_per_period, PENDING_BYTES_MAX)
         loads = [each.load for each in self.producers.values()]
+        # The second test keeps one activity that fills the limit from blocking the others.
         return sum(loads) >= limit and producer.load >= limit / len(loads)
 
     def _start(self, producer: _Producer, attempt: Attempt, prepared: Any) -> None:
@@ -178,6 +184,7 @@ class Throttle(Runner):
         try:
             attempt.runner.run(attempt, prepared)
         except Exception as error:
+            # `_poll` may be the caller, and nothing above it would handle this. So the error becomes the outcome.
             self._sink.outcomes.send((attempt, failure_outcome(attempt, error)))
             self._sink.report_exit(attempt)
 
@@ -205,6 +212,7 @@ class Throttle(Runner):
         Only the time in which results wait for the log is measured, or an idle log would seem slow.
         """
         if stored and self._busy_since is not None:
+            # The lower bound keeps the speed finite.
             seconds = min(max(now - self._busy_since, 0.001), _SAMPLE_MAX_S)
             self._stored_bytes = _DECAY * self._stored_bytes + stored
             self._stored_in_s = _DECAY * self._stored_in_s + seconds
@@ -215,7 +223,9 @@ class Throttle(Runner):
     def _limit_waits(self, since: float) -> None:
         """Set the latest start of the waiting attempts whose runs have changed since the poll at ``since``.
 
-        Reading a run's timers takes time, so it is done once for all its attempts.
+        Suppose that a run's first timer fires in 30 s. Its attempts must then start within 3 s of ``since``. A run that
+        changes may have started an earlier timer, so the time is only ever lowered. Reading a run's timers is slow, so
+        it is done once for all its attempts.
         """
         changed, self._changed_runs = self._changed_runs, set()
         start_by: dict[RunId, float] = {}
@@ -239,6 +249,8 @@ class Throttle(Runner):
         # With many attempts, poll less often, so that polling takes about a twentieth of the time.
         pause_s = min(max(_POLL_S, 20 * (self._loop.time() - polled_at)), self._period_s / 2)
         for key, producer in [*self.producers.items()]:
+            # Attempts that were queued for a thread or a process before the activity became a producer have bypassed
+            # the throttle. Take them back, once.
             if not producer.has_overflowed and self._is_full(producer):
                 producer.has_overflowed = True
                 self._recall_from_pools(key)
@@ -247,6 +259,7 @@ class Throttle(Runner):
             for attempt in sorted(producer.waiting, key=attrgetter("priority")):
                 # An attempt also starts if the activity is no longer throttled, or if it has waited as long as it may.
                 is_due = has_room or is_idle or attempt.start_by <= polled_at
+                # This loop has a copy of `waiting`, so check that the attempt has not been withdrawn meanwhile.
                 if is_due and attempt in producer.waiting:
                     self._end_wait(producer, attempt)
                     has_room = not self._is_full(producer)

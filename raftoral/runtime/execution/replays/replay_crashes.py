@@ -6,9 +6,14 @@ the file knows that the last one crashed, and from then on notes in it which run
 into memory, so a note survives the process and needs no system call.
 
 A *suspect* is a run that was noted when a process ended. A run that was noted in `CRASHES_MAX` crashes in a row is no
-longer replayed, and is *parked*: it stops until an operator acts. Other application code, such as a validator, is noted
-as a *call* for one run. Such a call is refused for `REFUSED_S`. Slow code is repeated in threads, as *jobs*. If any
-were running during the crash, all of them become suspects too.
+longer replayed, and is *parked*: it stops until an operator acts.
+
+Two other things are noted in the same way:
+
+- A *call* of application code outside a replay, such as a validator of a request. It is noted by a description. After
+  `CRASHES_MAX` crashes, calls with that description are refused for the first `REFUSED_S` of the new process.
+- A *job*. Code that is too slow for the event loop is aborted there, and started again in a thread. Several jobs can
+  run during a crash, and nothing shows which was the cause, so all of them become suspects.
 """
 
 from __future__ import annotations
@@ -37,7 +42,8 @@ JOBS_MAX: Final = 3
 """The number of jobs that a node runs at a time."""
 REFUSED_S: Final = 600.0
 HEAVY_S: Final = 0.05
-"""A replay that takes this much CPU time stays noted for `SURVIVED_S`, because a process may be killed a bit later."""
+"""A replay that takes this much CPU time is *heavy*. It stays noted for `SURVIVED_S` after its end, because a process
+that has used too much memory may be killed a little later."""
 SURVIVED_S: Final = 3.0
 """A suspect is cleared once the process has survived its replay by this long."""
 
@@ -63,6 +69,7 @@ class _Note(NamedTuple):
 
 
 def _note_of(subject: Run | str) -> _Note:
+    """Return a new note for a run, or for the description of a call."""
     if not isinstance(subject, str):
         return _Note(crashes=0, state=_state_of(subject), run_id=subject.id)
     # The description has names from a request, which may not have been checked yet. It must be one line, and leave room
@@ -72,6 +79,7 @@ def _note_of(subject: Run | str) -> _Note:
 
 
 def _state_of(run: Run) -> str:
+    """Return the number of the run's history, the time when it was last resumed, and the hash of its code."""
     return f"{run.generation}:{run.resumed_at}:{run.meaning_hash[:12]}"
 
 
@@ -123,12 +131,14 @@ class ReplayCrashes:
     @contextmanager
     def noting(self, subject: Run | str, *, is_job: bool = False) -> Iterator[None]:
         """Note a run while its workflow code is running, or the description of a call during that call."""
-        # A job runs in another thread, so this thread's CPU time would not show it.
+        # The clock decides whether the code was heavy. A job runs in another thread, so this thread's CPU time would
+        # not show it.
         clock = time.monotonic if is_job else time.thread_time
         note, started_at = _note_of(subject), clock()
         slot = self._free_job_slots.pop() if is_job else _CURRENT
         self._write(slot, note)
-        # The job repeats a try that was aborted on the loop. Surviving that has proved nothing.
+        # This code was first tried on the loop, and aborted for being slow. The process has survived only the part
+        # before the abort, so a suspect must not be cleared for that.
         if is_job:
             self._survived_at.pop(note.run_id, None)
         try:
@@ -140,7 +150,8 @@ class ReplayCrashes:
             self._write(slot, None)
             if is_job:
                 self._free_job_slots.append(slot)
-            # A call has run completely once it returns. A replay may take many of these blocks.
+            # A call is one block, so it has been survived in full. A replay may take many blocks, and its caller
+            # reports the end with `replayed`.
             if note.state == _CALL:
                 self.replayed(note.run_id)
 
@@ -183,10 +194,13 @@ def _read_suspects(data: bytes) -> dict[str, _Note]:
     # What was running at the crash: the current replay or else the last heavy one, and all jobs.
     last_notes = notes[_CURRENT] or notes[_HEAVY], *notes[_JOBS:]
     running = {each.run_id: each for each in last_notes if each is not None}
-    # That crash had another cause. It ends the series of each suspect that has not reached the limit.
+    # Nothing was noted, so the crash had another cause. Crashes count only in a row, so clear the suspects that have
+    # not reached the limit.
     if not running:
         return {run_id: each for run_id, each in suspects.items() if each.crashes >= CRASHES_MAX}
     for name, last in running.items():
+        # A new suspect starts from the 0 crashes in its note. A known one is removed and added again, which moves it to
+        # the end, among the most recent.
         earlier = suspects.pop(name, last)
         suspects[name] = last._replace(crashes=earlier.crashes + 1)
         log.error(

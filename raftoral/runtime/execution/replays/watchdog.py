@@ -10,12 +10,19 @@ Sound code must not be aborted:
 
 - Elapsed time is counted in checks, so it omits the time for which the process was suspended.
 - The code must also have used the limit in CPU time, unless it is blocked for much longer. Waiting for a processor or
-  for the GIL is not computing. A caller that can repeat the code in a thread (a *job*) loses little by an abort, and
-  asks for an early one with `checks_allowed`.
-- The time in which the library converts a large value has an allowance of its own.
+  for the GIL is not computing.
+- Serializing or deserializing a large value (a *conversion*) is the library's work, and has an allowance of its own.
 
-An abort must leave no lock taken. So it is raised only at a safe instruction (`stacks`, `traps`), and code that is in a
-log handler is aborted before its next record. `guard` decides what follows an abort.
+Some callers can start the code again in a background thread, as a *job*. They lose little by an abort, and ask for an
+early one with `checks_allowed`.
+
+An abort must leave no lock taken, so it is raised only at a safe instruction. There are three ways to raise it:
+
+1. A *trap*: a hook in the watched thread, which raises the exception once that thread reaches a safe instruction.
+2. If no trap can be set, CPython's `PyThreadState_SetAsyncExc`, while the thread is suspended at such an instruction.
+3. If the code keeps logging, a hook that runs before the next log record is created, when no handler's lock is taken.
+
+In *virtual time*, which tests use, the watched thread calls `check` itself, and the exception is simply raised.
 """
 
 from __future__ import annotations
@@ -163,10 +170,12 @@ class Watchdog:
         if kind is not StepTooLong:
             raise StepTooLong
 
+    # For the calls that end a block without a `with` statement.
     end_block = __exit__
 
     def reset(self) -> None:
         """Make sure that an aborted block has ended. The abort may have been raised at the entry of `__exit__`."""
+        # Passing the exception's class says that it has been raised already, so it is not raised again.
         self.end_block(StepTooLong)
 
     def describe_abort(self) -> str:
@@ -185,6 +194,7 @@ class Watchdog:
     def _withdraw(self) -> None:
         """Cancel a `StepTooLong` that was requested but has not been raised yet."""
         traps.remove_trap(self._watched)
+        # None clears the thread's pending exception.
         ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(self._watched), None)
 
     def pace(self) -> bool:
@@ -208,11 +218,14 @@ class Watchdog:
         if self.aborts:
             return
         with self._lock:
+            # Move the time that the checks have counted from the step's limit to the allowance. Once the allowance is
+            # used up, the count stays, so an endless loop of conversions is still aborted.
             if self._checks and not self.checks_allowed:
                 self._conversions_s += self._checks * self.interval_s
                 if self._has_conversion_time():
                     self._checks = 0
-        # A callback of the transport must not inherit a workflow's context.
+        # This may be inside workflow code. Sending can schedule callbacks, which would inherit that code's context
+        # variables. So send in the context in which the watchdog was created.
         self._context.copy().run(self.keep_alive)
 
     def _has_conversion_time(self) -> bool:
@@ -251,19 +264,24 @@ class Watchdog:
         with self._lock:
             if self._checks is None:
                 return False
+            # Each check decides anew whether an abort is due at the next log record.
             self._aborts_at_record = False
             earlier_cpu, self._cpu_at_last_check = self._cpu_at_last_check, self._cpu_time()
-            # Most steps end before their second check, so the first one does not read the stack.
+            # Most steps end before their second check, so the first one reads the stack only if it has to abort a
+            # cancelled block.
             frames = stacks.frames_of(self._watched) if self._checks or self.is_cancelled else []
+            # The calls on the stack in which an abort could do damage: an import, a log handler, or one of the
+            # watchdog's own methods.
             calls = stacks.protected_calls(frames)
             is_logging = stacks.LOG_HANDLERS in calls
             is_same_record = is_logging and self._has_seen_record
             self._has_seen_record = is_logging
             used_s = self._cpu_at_last_check - earlier_cpu
+            # A thread that has used less CPU time than this since the last check counts as blocked.
             blocked_below_s = self.interval_s / 10
             if is_same_record and used_s < blocked_below_s:
-                # The thread has been blocked in a handler for one record, as on a full pipe. That is not the step's
-                # fault.
+                # Two checks have found the thread blocked while it writes the same log record, as to a full pipe. That
+                # is not the step's fault, so do not count this check.
                 return True
             is_converting = self._is_converting(frames)
             if is_converting and not self.checks_allowed:
@@ -277,11 +295,12 @@ class Watchdog:
                 self._cpu_at_first_check = self._cpu_at_last_check
             else:
                 self.long_s += self.interval_s
+            # Remember the application's line for the error message. After an abort, keep the line of that abort.
             if frames and not self.aborts and not is_converting:
                 self.line = stacks.application_line(frames)
             if frames and self._must_abort(checks, calls):
-                # Code that keeps logging is aborted at its next record, where no handler's lock is taken. The same is
-                # the fallback if no safe instruction is found now.
+                # If the thread is in a log handler with a new record, it keeps logging, so abort it at its next record.
+                # Otherwise abort now, and fall back to the next record if no safe instruction is found.
                 is_new_record = is_logging and not is_same_record
                 self._aborts_at_record = is_new_record or not self._abort(calls)
             return True
@@ -296,6 +315,7 @@ class Watchdog:
         """Called before each log record is created, where no handler's lock is taken. Raises an abort that is due."""
         if self._watched == threading.get_ident():
             self._has_seen_record = False
+            # With neither a counted check nor an abort, the step for which the abort was due is over.
             if self._aborts_at_record and (self._checks or self.aborts):
                 self._count_abort()
                 raise StepTooLong
@@ -347,6 +367,7 @@ class Watchdog:
         """Return whether to abort a step that has lasted so many checks, and is in these protected calls."""
         # The step began some time before its first check; assume half an interval.
         overtime_s = (checks - 0.5) * self.interval_s - self.limit_s
+        # The thread is in one of the watchdog's own methods, such as `__exit__`, and not in the application's code.
         if calls & stacks.BOUNDARIES:
             return False
         if stacks.IMPORT in calls:
