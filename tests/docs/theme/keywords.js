@@ -20,7 +20,7 @@ const KEYWORDS = {
   "docs/write/state.html": "progress, custom status",
   "docs/write/parallel.html": "fork and join",
   "docs/write/sagas.html": "rollback, undo previous steps when a later one fails",
-  "docs/write/schedules.html": "recurring cron job, periodic task, timezone, duplicates, multiple instances",
+  "docs/write/schedules.html": "recurring cron job, run a periodic task, cron task, timezone, duplicates, multiple instances",
   "docs/write/schedules.html#test-a-schedule": "logical date",
   "docs/write/schedules.html#overlapping-failed-and-missed-runs": "prevent overlapping runs, cron job timeout, downtime, disable catchup, coalesce",
   "docs/integrate/transactions.html#start-or-signal-in-your-transaction": "transactional outbox, dual write, enqueue a task after the commit",
