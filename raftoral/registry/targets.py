@@ -90,10 +90,16 @@ def import_roots(module: str) -> list[Path]:
     with suppress(UsageError):  # A command that names its code does not depend on the table.
         # The table ``[tool.raftoral]`` of the nearest pyproject.toml. Its `app` is a target.
         application = find_application()
-        package = application and split_target(application.app)[0].partition(".")[0]
-        if application and package == module.partition(".")[0]:
-            roots += (application.root / "src", application.root)
+        if application:
+            app_module, _ = split_target(application.app)
+            if _top_name(app_module) == _top_name(module):
+                roots += (application.root / "src", application.root)
     return roots
+
+
+def _top_name(module: str) -> str:
+    """Return ``shop`` for ``shop.orders.flows``."""
+    return module.partition(".")[0]
 
 
 def package_module(path: Path) -> tuple[Path, str] | None:
@@ -108,7 +114,10 @@ def package_module(path: Path) -> tuple[Path, str] | None:
     if level:
         root = _namespace_root(path, root, imported)
     parts = path.relative_to(root).with_suffix("").parts
-    uses_package = "" in imported or (parts[0] in imported and not _has_namesake(path, root))
+    top_package, has_relative_import = parts[0], "" in imported
+    uses_package = has_relative_import or (
+        top_package in imported and not _has_namesake(path, root)
+    )
     # The file is in no package, does not need its package, or has a name with a dot, which cannot be imported.
     if len(parts) == 1 or not uses_package or any("." in part for part in parts):
         return None
@@ -127,11 +136,13 @@ def _namespace_root(path: Path, root: Path, imported: set[str]) -> Path:
         if application := find_application():
             module, _ = split_target(application.app)
             if not module.endswith(".py"):
-                names.add(module.partition(".")[0])
+                names.add(_top_name(module))
     # The enclosing folders that are no packages, innermost first, up to the project's folder.
     for folder in search_folders(path):
-        is_named = root.is_relative_to(folder) and path.relative_to(folder).parts[0] in names
-        if is_named and not _has_namesake(path, folder):
+        if not root.is_relative_to(folder):
+            continue
+        top_package = path.relative_to(folder).parts[0]
+        if top_package in names and not _has_namesake(path, folder):
             return folder
     return root
 
@@ -175,4 +186,4 @@ def _imports(path: Path) -> tuple[set[str], int]:
         elif isinstance(node, ast.ImportFrom):
             names.add("" if node.level else node.module or "")
             level = max(level, node.level)
-    return {name.partition(".")[0] for name in names}, level
+    return {_top_name(name) for name in names}, level

@@ -59,17 +59,18 @@ def attention_of(
         world.propose(CountRuns(COUNTED_AT_ONCE))
     # The rows from the stored state, and those of schedules that keep skipping their times. `messages` gets, by run id,
     # the message of the step that needs attention.
-    rows, messages = [*_stored_rows(world), *causes.skipping_rows(state)], dict[str, str]()
+    rows = [*_stored_rows(world), *causes.skipping_rows(state)]
+    messages: dict[str, str] = {}
     for owner in owners:
         run, steps = owner.run, _pending_steps(world, owner, queue_of)
         # Only a replay shows that a step keeps failing, waits for a signal, or is being cancelled.
         if steps and (need := causes.need_of(run, steps)) is not None:
             kind, step = need
             messages[run.id] = step.message
-            cause = Cause(
-                kind, run.name, run.version, step.name, step.error if kind == "failing" else ""
-            )
-            rows.append((cause, 1, [(step.since, run.id)]))
+            detail = step.error if kind == "failing" else ""
+            cause = Cause(kind, run.name, run.version, step.name, detail)
+            example = (step.since, run.id)
+            rows.append((cause, 1, [example]))
     # Join the rows with equal causes, and turn those that are to be listed into the views that users see.
     merged = causes.merge_rows(rows, selection)
     views = [causes.view_of(*row) for row in causes.listed_rows(merged, selection)]
@@ -77,7 +78,8 @@ def attention_of(
         replace(each, message=each.message or _message(world, each.examples[0], messages))
         for each in views
     ]
-    return AttentionView(views, len(merged) > len(views))
+    has_more = len(merged) > len(views)
+    return AttentionView(views, has_more)
 
 
 def _message(world: World, run_id: str, of_steps: dict[str, str]) -> str:
@@ -94,8 +96,8 @@ def _stored_rows(world: World) -> Iterator[CauseRow]:
             # A held run is listed under its first step whose work may have been done, if it has one. That can differ
             # from the cause under which it is counted, so each run gets a row of its own.
             for since, run_id in counters.runs_of(state, cause):
-                own, example = causes.held_cause(state, cause, since, run_id)
-                yield own, 1, [example]
+                listed_cause, example = causes.held_cause(state, cause, since, run_id)
+                yield listed_cause, 1, [example]
             continue
         oldest = [*islice(counters.runs_of(state, cause), causes.EXAMPLES)]
         _, first_id = oldest[0]

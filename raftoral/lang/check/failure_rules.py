@@ -108,12 +108,15 @@ def _catches_cancel(node: object) -> bool:
 
 def _check_compute(checker: Body, node: ast.ComputeStmt, *, may_lose: bool) -> None:
     """Report a step that may lose a race without `compensate` or `best_effort`, and a step that has both."""
-    clause = next((each for each in node.clauses if isinstance(each, ast.BestEffort)), None)
-    if clause is not None and node.compensate is not None:
+    best_effort = _best_effort_clause(node)
+    if best_effort is not None and node.compensate is not None:
         message = "a step with a compensation cannot be `best_effort`"
-        checker.error("RWF0220", message, clause.span, "its saga must know whether it was done")
+        checker.error(
+            "RWF0220", message, best_effort.span, "its saga must know whether it was done"
+        )
     activity = checker.definitions.find("activities", node.activity.text)
-    if may_lose and activity is not None and clause is None and node.compensate is None:
+    is_unprotected = best_effort is None and node.compensate is None
+    if may_lose and is_unprotected and activity is not None:
         # `best_effort` without `retry` makes a single attempt, so the advice depends on whether the step can be
         # repeated.
         if _has_retry(node):
@@ -135,13 +138,17 @@ def _check_compute(checker: Body, node: ast.ComputeStmt, *, may_lose: bool) -> N
         )
 
 
+def _best_effort_clause(node: ast.ComputeStmt) -> ast.BestEffort | None:
+    return next((each for each in node.clauses if isinstance(each, ast.BestEffort)), None)
+
+
 def _has_retry(node: ast.ComputeStmt) -> bool:
     return any(isinstance(each, ast.Retry | ast.RetryPolicy) for each in node.clauses)
 
 
 def _warn_of_single_attempt(checker: Body, node: ast.ComputeStmt) -> None:
     """Warn if a step that has no handler is `best_effort` and has no `retry`."""
-    clause = next((each for each in node.clauses if isinstance(each, ast.BestEffort)), None)
+    clause = _best_effort_clause(node)
     if clause is not None and node.compensate is None and not _has_retry(node):
         checker.diagnostics.warning(
             "RWF0514",
@@ -157,7 +164,8 @@ def _check_child(checker: Body, node: ast.ChildStmt, *, may_lose: bool) -> None:
     if node.detached and node.best_effort is not None:
         message = "`start` does not wait, so it has no `best_effort`"
         checker.error("RWF0220", message, node.best_effort.span)
-    if (may_lose or node.timeout is not None) and not node.detached and node.best_effort is None:
+    may_be_cancelled = not node.detached and (may_lose or node.timeout is not None)
+    if may_be_cancelled and node.best_effort is None:
         checker.diagnostics.error(
             "RWF0350",
             f"`{node.workflow.text}` may do its work and still lose its race or time out",
@@ -191,7 +199,8 @@ def _check_reachable(
             # The built-in errors that evaluating may raise, such as `DivisionByZero`.
             raised |= {*EXPRESSION_ERRORS, "Failed"}
     # A handler that names `Cancelled` or `CompensationFailed` counts as reachable, whatever the body has.
-    is_reachable = {*caught} & {*raised, "Cancelled", "CompensationFailed"} if caught else raised
+    possible = {*raised, "Cancelled", "CompensationFailed"}
+    is_reachable = not possible.isdisjoint(caught) if caught else bool(raised)
     if has_steps and not is_reachable:
         checker.diagnostics.error(
             "RWF0351",
@@ -209,7 +218,8 @@ def _may_call_function(checker: Body, node: object) -> bool:
     """Return whether a node is the name of one of the program's functions, which may `fail`."""
     if not isinstance(node, ast.Ident | ast.Name):
         return False
-    name, definitions = node.text if isinstance(node, ast.Ident) else node.name, checker.definitions
+    name = node.text if isinstance(node, ast.Ident) else node.name
+    definitions = checker.definitions
     # The alias of an import counts too, since it may start a call such as `shop.fee(...)`.
     return bool(definitions.find("functions", name)) or name in definitions.imports
 

@@ -48,6 +48,9 @@ _OPEN: Final = b"H/"
 _ENDED: Final = b"D/"
 _LAST_RESOLVED: Final = b"L"
 
+_GENERATION_DIGITS_MAX: Final = 18
+"""A number with more digits might not fit into the 64 bits that a key has for it."""
+
 
 class Hold(NamedTuple):
     """A step that has needed a verdict ``since`` that time.
@@ -77,7 +80,7 @@ def find(reader: Reader, run: Run, name: str) -> Hold | None:
     keys = [_open_key(run, name), _ended_key(run, run.key_generation, name)]
     path, _, generation = name.rpartition("@")
     # ``charge@2`` names a step of generation 2. A longer number might not fit into a key.
-    if generation.isdecimal() and len(generation) < 19:
+    if generation.isdecimal() and len(generation) <= _GENERATION_DIGITS_MAX:
         keys.append(_ended_key(run, int(generation), path))
     # A run without ``first_hold`` has no records, which spares the reads.
     data = next(filter(None, map(reader.get, keys)), None) if run.first_hold else None
@@ -126,9 +129,7 @@ def add(txn: Transaction, run: Run, event: AttemptFailed, now: int) -> Run:
     # A failure is [the error's name, its message, its details].
     name, _, details, *_ = event.error
     in_doubt = isinstance(details, dict) and details.get("outcome") == AttemptOutcome.UNKNOWN
-    # A verdict names its hold by this time. If the step is held again, a late copy of that verdict must not match, so
-    # the new hold needs a later time even if the clock stands still.
-    since = max(now, _last_resolved(txn, run) + 1)
+    since = _new_hold_time(txn, run, now)
     # ``event.held`` is the activity's name if the failure holds the step, and otherwise empty.
     activity, error = event.held, str(name)
     _put(
@@ -143,6 +144,15 @@ def remove(txn: Transaction, run: Run, hold: Hold) -> Run:
     if hold.since > _last_resolved(txn, run):
         txn.put(keyspace.run_prefix(run.id) + _LAST_RESOLVED, keyspace.u64(hold.since))
     return summarized(txn, run)
+
+
+def _new_hold_time(reader: Reader, run: Run, now: int) -> int:
+    """Return the ``since`` for a new record, which is later than that of any record that `remove` has removed.
+
+    A verdict names its record by this time. Suppose that the verdict "attempt it again" arrives twice, and the step is
+    held again in between. The second copy must not match the new record, even if the clock has stood still.
+    """
+    return max(now, _last_resolved(reader, run) + 1)
 
 
 def _last_resolved(reader: Reader, run: Run) -> int:
@@ -197,7 +207,7 @@ def add_ended(
 ) -> Run:
     """Record work that may have been done, or that was not undone, unless its step has a record already."""
     if find(txn, run, path) is None:
-        since = max(now, _last_resolved(txn, run) + 1)
+        since = _new_hold_time(txn, run, now)
         _put(
             txn,
             run,

@@ -126,23 +126,23 @@ def cleanup_after_repeated(
         return marked
     lanes, found = lanes_of(events), set[str]()
     # The scan runs backwards, so it meets clean-up before the step whose end has led to it. `pending` has the clean-up
-    # for which it has yet to reach that step, by lane. `branches` has those lanes by their innermost group.
+    # for which it has yet to reach that step, by lane. `lanes_by_group` has those lanes by their innermost group.
     pending = defaultdict[Lane, set[str]](set)
-    branches = defaultdict[str, set[Lane]](set)
+    lanes_by_group = defaultdict[str, set[Lane]](set)
 
     def add(lane: Lane, paths: Collection[str]) -> None:
         pending[lane].update(paths)
-        # A lane ends with its innermost group and that group's branch.
         if lane:
-            branches[lane[-2]].add(lane)
+            group, _branch = lane[-2:]
+            lanes_by_group[group].add(lane)
 
     for at in reversed(range(since, len(events))):
-        event, lane, path = events[at], lanes[at], getattr(events[at], "path", "")
+        event, lane, path = events[at], lanes[at], path_of(events[at])
         if path in marked:
             add(lane, [path])
         elif isinstance(event, BranchesOpened):
             # The scan leaves a group at its opening, so clean-up in its branches was caused outside it.
-            add(lane, [each for inner in branches[path] for each in pending.pop(inner, ())])
+            add(lane, [each for inner in lanes_by_group[path] for each in pending.pop(inner, ())])
         elif is_cancellation(event) or (is_failure(event) and path in repeated):
             # This step runs again. So does the clean-up after it, in its own branch and in the enclosing ones. Each
             # level of branches adds two items to a lane.

@@ -101,8 +101,12 @@ def check_size(events: list[bytes], *, is_staged: bool) -> None:
     A fork that ``is_staged`` may be as large as any history. Any other must fit into one log entry.
     """
     # 1 is the normal limit, which no retry has multiplied.
-    limit = history.bytes_max(1, is_large=_is_large(events)) if is_staged else FORK_BYTES_MAX
-    if sum(map(history.counted_size if is_staged else len, events)) > limit:
+    if is_staged:
+        limit = history.bytes_max(capacity=1, is_large=_is_large(events))
+        size = sum(map(history.counted_size, events))
+    else:
+        limit, size = FORK_BYTES_MAX, sum(map(len, events))
+    if size > limit:
         raise LimitExceeded(
             f"the first {len(events):,} events take more than {limit:,} bytes, the "
             "limit for a fork; fork at an earlier position"
@@ -131,8 +135,10 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
     source = f"{command.source_id}@{command.position}"
     if command.staged:
         _check_digest(command.staged)
-        first, stamps = staged_forks.take(context.txn, command.staged)
-        command = replace(command, events=first + command.events, times=stamps + command.times)
+        staged_events, staged_times = staged_forks.take(context.txn, command.staged)
+        command = replace(
+            command, events=staged_events + command.events, times=staged_times + command.times
+        )
     existing = runs.find(context.txn, command.run_id)
     if existing is not None:
         same = (source, command.name, command.version)

@@ -65,7 +65,8 @@ class EarlierRuns:
         for run_id in [*islice(runs.live_ids(state), self._room)]:
             self._room -= 1
             # No caller has started a child or a scheduled run, and a cancelled run is not meant to finish.
-            if (run := runs.find(state, run_id)) is None or run.parent or run.cancel_asked:
+            run = runs.find(state, run_id)
+            if run is None or run.parent or run.cancel_asked:
                 continue
             by_input = self._ids.setdefault(run.name, {})
             ids = by_input.setdefault(run.input_hash, [])
@@ -94,7 +95,11 @@ class EarlierRuns:
         ids = by_input.get(as_sent) or by_input.get(starting.input_hash(command))
         # If the start's generated id is among them, a client is only sending the earlier run's own start again. And if
         # other nodes have joined since, this node is no lone script.
-        if not ids or command.run_id in ids or not self._is_alone():
+        if not ids:
+            return
+        if command.run_id in ids:
+            return
+        if not self._is_alone():
             return
         quoted = json.dumps(ids[0], ensure_ascii=False)
         others = f", and so were {len(ids) - 1:,} more" if len(ids) > 1 else ""

@@ -76,7 +76,7 @@ class ForkBuilder:
         is_end = cut == len(target.times)
         clock = base.clock if is_end else target.times[cut - 1]
         # Events are numbered across the whole tree, and the fork continues after the highest number.
-        sequence = max((each.sequence or [len(each.times)])[-1] for _, each in base.tree())
+        sequence = max(_last_event_number(each) for _, each in base.tree())
         # A new local run has one event, so it gets the seed 0, which is also the default of a test.
         rng = Random(cut - 1 if base.is_local else cut)  # noqa: S311 - forks must be reproducible
         mocks, silent = {**base.mocks}, base.silent_since
@@ -110,7 +110,8 @@ class ForkBuilder:
             # Let the code run to its next waits.
             each.add_yielded()
             # Only forks have a `sequence`. One that is continued at its end has closed its abandoned children already.
-            if not (base.sequence and is_end):
+            continues_a_fork = base.sequence and is_end
+            if not continues_a_fork:
                 each.close_abandoned()
 
     @property
@@ -200,14 +201,7 @@ class ForkBuilder:
         It stops before ``first``, the next recorded event. Without one, it stands still while the user must act.
         """
         is_paused = any(not r.has_ended and r.controls.is_stopped for r in self._top.tree())
-        # Time passes by itself only if every step waits for a time or for another run of the fork. A wait for a signal
-        # needs the user even if it has a timeout, or the user would get no chance to send it.
-        needs_user = is_paused or not all(
-            isinstance(decision, Later)
-            and not getattr(wait, "is_held", False)
-            and (isinstance(wait, TimerWait | ComputeWait | AskWait) or wait.path in run.children)
-            for run, wait, decision in decisions
-        )
+        needs_user = is_paused or not all(_passes_by_itself(*each) for each in decisions)
         if first:
             return first.queue[0].time - 1
         return 0 if needs_user else h.DUE_MAX
@@ -231,9 +225,8 @@ class ForkBuilder:
         # Recorded events that are due take priority over new decisions, except for messages and the end of a child.
         is_due = first is not None and first.queue[0].time <= self._shared.clock
         for run, wait, decision in decisions:
-            # A decision that `takes` receives a message from the mailbox.
-            is_urgent = getattr(decision, "takes", False) or wait.path in run.children
-            is_urgent = is_urgent or isinstance(decision, Deliver)
+            takes_message = getattr(decision, "takes", False)
+            is_urgent = takes_message or wait.path in run.children or isinstance(decision, Deliver)
             if (not is_due or is_urgent) and run.apply_decision(wait, decision):
                 return True
         if until is None:
@@ -267,10 +260,11 @@ def cut_points(top: History, route: Route, cut: int, clock: int) -> Callable[[Hi
         ancestor = top.at(route[:depth])
         positions = [at for at, event in enumerate(ancestor.trace.events) if path_of(event) == path]
         if positions:
-            # `positions` has the request for the child, and then its end, if any. Keep the first, and drop the second,
-            # as well as the ancestor's own end.
-            end = positions[1] if len(positions) > 1 else len(ancestor.times) - ancestor.has_ended
-            fixed[ancestor] = max(positions[0] + 1, min(end, bisect_right(ancestor.times, clock)))
+            requested_at, *ended_at = positions
+            before_own_end = len(ancestor.times) - (1 if ancestor.has_ended else 0)
+            at_most = ended_at[0] if ended_at else before_own_end
+            until_clock = bisect_right(ancestor.times, clock)
+            fixed[ancestor] = max(requested_at + 1, min(at_most, until_clock))
         else:
             fixed[ancestor] = len(ancestor.times)  # An earlier generation.
     target = top.at(route)
@@ -293,7 +287,23 @@ def cut_points(top: History, route: Route, cut: int, clock: int) -> Callable[[Hi
     return cut_of
 
 
+def _last_event_number(history: History) -> int:
+    """Return the number of a run's last event. A run from a cluster has no numbers, so its length stands in."""
+    return history.sequence[-1] if history.sequence else len(history.times)
+
+
+def _passes_by_itself(run: ForkRun, wait: Wait, decision: object) -> bool:
+    """Return whether a pending step needs only time, or another run of the fork, and nothing from the user."""
+    # A held step waits for an operator's decision, which here is the user's.
+    if not isinstance(decision, Later) or getattr(wait, "is_held", False):
+        return False
+    # A timer, an activity such as one that waits for its retry, a step on another run, or a child. A wait for a signal
+    # does not count even if it has a timeout, or the user would get no chance to send the signal.
+    return isinstance(wait, TimerWait | ComputeWait | AskWait) or wait.path in run.children
+
+
 def _recorded_order(candidate: Candidate) -> tuple[int, int, bool]:
     """Sort key for the recorded order. If two steps read one mailbox, the step that was recorded wins."""
     entry, wait = candidate.queue[0], candidate.wait
-    return entry.time, entry.number, wait is not None and wait.path != path_of(entry.event)
+    is_other_step = wait is not None and wait.path != path_of(entry.event)
+    return entry.time, entry.number, is_other_step
