@@ -1,6 +1,11 @@
 """Interpret the arguments that name code, without running any of it.
 
-A *target* is ``FILE.py``, ``FILE.py:NAME``, ``MODULE:NAME``, ``FILE.rwf``, or a folder of `.rwf` files.
+A *target* is ``FILE.py``, ``FILE.py:NAME``, ``MODULE:NAME``, ``FILE.rwf``, or a folder of `.rwf` files. `.rwf` is our
+workflow language.
+
+The second half of this module decides under which name a FILE.py is imported. /app/shop/flows.py may be the script
+``flows``, or the module ``shop.flows``, whose *import root*, the folder that must be on ``sys.path``, is /app. The
+file's own imports tell which is meant (`package_module`).
 """
 
 from __future__ import annotations
@@ -56,11 +61,14 @@ def python_file(target: str) -> Path | None:
     top, *below = parts = location.split(".")
     if not all(part.isidentifier() for part in parts):
         return None
+    # A *stem* is a place where the module may be, without a suffix: shop/flows stands for shop/flows/__init__.py and
+    # for shop/flows.py. The project's folders come first, and then the installed package.
     stems = [root.joinpath(*parts) for root in import_roots(location)]
     with suppress(ImportError, ValueError):
         # Look up only the top-level name, since `find_spec` would import the packages of a dotted one.
         if top not in sys.stdlib_module_names and (spec := find_spec(top)):
             stems += (Path(each, *below) for each in spec.submodule_search_locations or ())
+            # The target is the top-level module itself, which may be a single file.
             if spec.origin and not below:
                 stems.append(Path(spec.origin).with_suffix(""))
     files = (file for stem in stems for file in (stem / "__init__.py", stem.with_suffix(".py")))
@@ -87,8 +95,9 @@ def import_roots(module: str) -> list[Path]:
     project's folder and its ``src``.
     """
     roots = [Path.cwd()]
-    with suppress(UsageError):  # A command that names its code does not depend on the table.
-        # The table ``[tool.raftoral]`` of the nearest pyproject.toml. Its `app` is a target.
+    # `find_application` reads ``[tool.raftoral]`` in the nearest pyproject.toml, whose `app` is a target. If that table
+    # is invalid, ignore it: the caller has named its module, which may be found without it.
+    with suppress(UsageError):
         application = find_application()
         if application:
             app_module, _ = split_target(application.app)
@@ -108,7 +117,8 @@ def package_module(path: Path) -> tuple[Path, str] | None:
     If /app/shop/flows.py has ``from shop import models`` or ``from . import models``, that is ``(Path("/app"),
     "shop.flows")``. Return None for any other file: it is a script, whose imports are found next to it.
     """
-    # `level` is the greatest number of dots in a relative import. Such an import adds "" to `imported`.
+    # `from .. import models` has the level 2: it shows that two folders around the file are packages, even without
+    # `__init__.py`. A relative import appears in `imported` as "".
     imported, level = _imports(path)
     root = package_root(path, level)
     if level:
@@ -118,7 +128,8 @@ def package_module(path: Path) -> tuple[Path, str] | None:
     uses_package = has_relative_import or (
         top_package in imported and not _has_namesake(path, root)
     )
-    # The file is in no package, does not need its package, or has a name with a dot, which cannot be imported.
+    # It is a script if it is in no package, or imports nothing from its package, or if a name such as flows.v2.py has a
+    # dot, and so cannot be part of a module's name.
     if len(parts) == 1 or not uses_package or any("." in part for part in parts):
         return None
     return root, ".".join(parts).removesuffix(".__init__")
@@ -127,10 +138,12 @@ def package_module(path: Path) -> tuple[Path, str] | None:
 def _namespace_root(path: Path, root: Path, imported: set[str]) -> Path:
     """Return the import root for a file with relative imports, whose outer package may lack ``__init__.py``.
 
-    For shop/orders/flows.py, ``root`` is shop/ if only orders/ has that file. But if the file imports ``shop``, or
-    ``[tool.raftoral]`` names it, the root is the folder above shop/. Otherwise the same modules would be imported
-    twice, as ``orders.flows`` and as ``shop.orders.flows``.
+    Suppose that ``path`` is /app/shop/orders/flows.py, and orders/ has an ``__init__.py`` but shop/ has none. The
+    caller's ``root`` is then /app/shop. If the file also has ``import shop.models``, or ``[tool.raftoral]`` names a
+    module in ``shop``, return /app instead. Otherwise the file could be imported twice, as ``orders.flows`` and as
+    ``shop.orders.flows``.
     """
+    # The top-level packages that the file or pyproject.toml mentions.
     names = set(imported)
     with suppress(UsageError):
         if application := find_application():
@@ -139,6 +152,7 @@ def _namespace_root(path: Path, root: Path, imported: set[str]) -> Path:
                 names.add(_top_name(module))
     # The enclosing folders that are no packages, innermost first, up to the project's folder.
     for folder in search_folders(path):
+        # The root can only move outwards.
         if not root.is_relative_to(folder):
             continue
         top_package = path.relative_to(folder).parts[0]
@@ -156,6 +170,8 @@ def _has_namesake(path: Path, root: Path) -> bool:
     if (path.parent / f"{package}.py").is_file() or _is_package(path.parent / package):
         return True
     with suppress(ImportError, ValueError):
+        # Something of that name is importable. It is this very package only if it contains the file. A namespace
+        # package has no `origin`, and is not counted.
         if package.isidentifier() and (spec := find_spec(package)) and spec.origin:
             return not any(
                 Path(each, *below).is_file() for each in spec.submodule_search_locations or ()
@@ -172,7 +188,8 @@ def package_root(path: Path, level: int = 0) -> Path:
 
 
 def _is_package(folder: Path) -> bool:
-    is_project = (folder / "pyproject.toml").is_file()  # Some have a stray `__init__.py`.
+    # A project's top folder is no package, even if it has a stray `__init__.py`.
+    is_project = (folder / "pyproject.toml").is_file()
     return folder.name.isidentifier() and (folder / "__init__.py").is_file() and not is_project
 
 

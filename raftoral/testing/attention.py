@@ -4,10 +4,11 @@
 *held* until an operator resolves it". `Alerts` is a built-in workflow that gets a *report*, as a signal, when such a
 cause appears or changes. A test should be able to check both without a node.
 
-The causes and the decisions are those of a node (`raftoral.runtime.visibility.causes`,
-`raftoral.runtime.monitoring.alerts`). This module only gathers their input from the world. A *row* is (cause, number of
-runs, examples), and an example is (since when, run id). Most rows come from counters in the stored state. Those about
-steps in progress come from each run's `RunOwner`, which executes it.
+The rules for causes and reports are shared with real nodes, and this module only gathers their input from the world.
+
+A *row* is (cause, number of runs, examples), and an example is (since when, run id). Most rows come from *counters*:
+the stored state counts the runs that are failed, paused or held, by cause. The rows about steps in progress come from
+each run's `RunOwner`, which executes it.
 """
 
 from __future__ import annotations
@@ -54,16 +55,18 @@ def attention_of(
     ``queue_of`` returns the queue of a pending activity call. ``selection`` limits the causes; None means no limit.
     """
     state = world.reader
-    # The counters are complete only once this command has gone through all runs. `CURSOR` stores how far it is.
+    # The counters cannot be read until `CountRuns` commands have gone through all existing runs, a batch at a time.
+    # `CURSOR` stores how far they are.
     while state.get(counters.CURSOR) != counters.ALL:
         world.propose(CountRuns(COUNTED_AT_ONCE))
-    # The rows from the stored state, and those of schedules that keep skipping their times. `messages` gets, by run id,
-    # the message of the step that needs attention.
+    # The rows from the counters, and those of schedules that keep skipping their start times.
     rows = [*_stored_rows(world), *causes.skipping_rows(state)]
+    # By run id, the message of the step that needs attention.
     messages: dict[str, str] = {}
     for owner in owners:
         run, steps = owner.run, _pending_steps(world, owner, queue_of)
-        # Only a replay shows that a step keeps failing, waits for a signal, or is being cancelled.
+        # The stored state does not show that a step keeps failing, waits for a signal, or is being cancelled. `need_of`
+        # returns which of these applies, and to which step.
         if steps and (need := causes.need_of(run, steps)) is not None:
             kind, step = need
             messages[run.id] = step.message
@@ -71,7 +74,8 @@ def attention_of(
             cause = Cause(kind, run.name, run.version, step.name, detail)
             example = (step.since, run.id)
             rows.append((cause, 1, [example]))
-    # Join the rows with equal causes, and turn those that are to be listed into the views that users see.
+    # Join the rows with equal causes, keep as many as one response may have, and turn them into the views that users
+    # see. A view without a message borrows that of its first example run.
     merged = causes.merge_rows(rows, selection)
     views = [causes.view_of(*row) for row in causes.listed_rows(merged, selection)]
     views = [
@@ -93,8 +97,9 @@ def _stored_rows(world: World) -> Iterator[CauseRow]:
     state = world.reader
     for cause, number in [*counters.causes(state)]:
         if cause.kind == HELD:
-            # A held run is listed under its first step whose work may have been done, if it has one. That can differ
-            # from the cause under which it is counted, so each run gets a row of its own.
+            # Suppose that a run has two held steps: `mail` has failed, and `charge` may or may not have been done. The
+            # run may be counted under `mail`, but is listed under `charge`, the step in doubt. So each held run gets a
+            # row of its own.
             for since, run_id in counters.runs_of(state, cause):
                 listed_cause, example = causes.held_cause(state, cause, since, run_id)
                 yield listed_cause, 1, [example]
@@ -109,13 +114,14 @@ def _stored_rows(world: World) -> Iterator[CauseRow]:
 def _is_expected(world: World, cause: Cause, first: Run) -> bool:
     """Return whether a cause needs no operator, judging by ``first``, the oldest of its runs.
 
-    That is so if the runs only wait for a free place or for their start time, or have failed with an error that their
-    workflow declares. A node has more cases, but a world has no retired version, and no queue without limits.
+    That is so if the runs only wait for a free place in a queue or for their start time, or have failed with an error
+    that their workflow declares, such as `OutOfStock`. A cause's ``detail`` is the reason of the pause, or the error.
     """
     if cause.kind == runs.PAUSED:
-        # A run that waits for a place is stored as paused. `TURN_REASON` marks one that needs it back after a hold.
+        # A run that waits for a place is stored as paused. So is one that gave its place up while it was held, and
+        # waits for its parent or schedule to let it continue; its reason is `TURN_REASON`.
         return cause.detail == held_runs.TURN_REASON or queued_runs.is_waiting(first)
-    # An `unstarted` run has no code that could declare errors.
+    # The start of an `unstarted` run was refused, so its error does not come from the workflow's code.
     if cause.kind == runs.FAILED and not first.unstarted:
         return cause.detail in declared_errors(world.definition_of(first.id))
     return cause.kind == DELAYED
@@ -126,6 +132,7 @@ def _pending_steps(
 ) -> list[StandingView]:
     """Return the steps for which a run is waiting, with the state of their attempts."""
     run, pending = owner.run, pending_steps_of(owner.replay)
+    # By path, what the owner knows of a step's attempts, such as the last error, as fields of `StandingView`.
     attempted = {
         each.path: each._asdict() for each in attempt_states(pending, owner.attempted, queue_of)
     }
@@ -152,6 +159,7 @@ class WorldAlerts:
         self, world: World, attention: Callable[[causes.Selection], AttentionView]
     ) -> None:
         self._world, self._attention = world, attention
+        # A `Watch` remembers what has been reported to one `Alerts`, and decides which reports are due.
         self._watches = [
             Watch(each) for each in world.registry.declared_workflows() if isinstance(each, Alerts)
         ]
@@ -160,7 +168,8 @@ class WorldAlerts:
         """Send the reports that are due. Return False if there are none."""
         world, has_sent = self._world, False
         for watch in self._watches:
-            # Each open alert is a live run of the `Alerts` workflow. The signal starts that run if there is none.
+            # Each open alert is a live run of the `Alerts` workflow, whose id starts with the watch's prefix. The
+            # signal starts that run if there is none.
             open_ids = {*live_ids(world.reader, watch.prefix)}
             for report in watch.reports(
                 self._attention(watch.selection), sorted(open_ids), world.clock

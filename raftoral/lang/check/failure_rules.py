@@ -12,7 +12,10 @@ Such a step needs a `compensate` clause, which undoes its work, or `best_effort`
 
 A step raises only the errors that its activity lists under `raises`, and that of its deadline. Any other error is
 retried, or *holds* the step: the run waits until an operator decides. So a `catch` around steps that declare nothing
-never runs (RWF0351). A `best_effort` step raises every failure instead.
+never runs (RWF0351). A `best_effort` step raises every failure instead, and has one attempt unless it has `retry`.
+So it gets a warning if nothing handles its errors (RWF0514).
+
+Clauses that contradict each other, and an unsupported `edition`, are reported here too (RWF0220).
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ _NEVER_FAILING: Final = (
 )  # fmt: skip
 """The syntax that raises nothing itself, short of a limit on sizes."""
 
-# If a handler covers one of these, it is taken to be reachable.
+# The errors of this syntax are not worked out here, so a handler around any of it is taken to be reachable.
 _MAY_RAISE_ANYTHING: Final = (
     ast.Await, ast.AwaitRun, ast.BestEffort, ast.Cancel, ast.ChildStmt, ast.Fail, ast.OnArm, ast.Require, ast.Send,
     ast.Subscribe, ast.Unsubscribe,
@@ -61,8 +64,9 @@ def _check(checker: Body, block: ast.Block | None) -> None:
     # Each node comes with whether it may lose a race, and whether something around it handles its errors.
     pending: list[tuple[Any, bool, bool]] = [(block, False, False)]
     for node, may_lose, is_handled in pending:  # The list grows during iteration.
-        # `group` has the options of concurrent branches, such as `min` (`least`) and `tolerate`. A `for` keeps them in
-        # `fan`, which is None if it is sequential. Most other nodes have no such attributes.
+        # `parallel` and `for ... parallel` run branches concurrently, with options: `min 2` (the attribute `least`)
+        # needs only two to succeed, `tolerate 1` lets one fail, and `outcomes` returns failures as values. `group` is
+        # the object with those options. A `for` keeps them in `fan`, which is None if it is sequential.
         group = node.fan if isinstance(node, ast.For) else node
         match node:
             case ast.ComputeStmt():
@@ -73,9 +77,9 @@ def _check(checker: Body, block: ast.Block | None) -> None:
                 _check_child(checker, node, may_lose=may_lose)
             case ast.Try():
                 for catch in node.catches:
-                    # This resolves the caught errors, and leaves out those that are not defined.
+                    # `error_names` leaves out names that are not defined. A `catch` with a misspelt name is not judged.
                     names = checker.definitions.error_names(catch.names)
-                    if len(names) == len(catch.names):  # Otherwise a name is misspelt.
+                    if len(names) == len(catch.names):
                         _check_reachable(checker, [node.block], names, catch.span, "`catch`")
             case ast.For() | ast.Parallel() if group is not None and group.tolerate is not None:
                 body = [node.block] if isinstance(node, ast.For) else node.branches
@@ -116,9 +120,10 @@ def _check_compute(checker: Body, node: ast.ComputeStmt, *, may_lose: bool) -> N
         )
     activity = checker.definitions.find("activities", node.activity.text)
     is_unprotected = best_effort is None and node.compensate is None
+    # `activity` is None if the name is not declared, and then there is nothing to advise.
     if may_lose and is_unprotected and activity is not None:
-        # `best_effort` without `retry` makes a single attempt, so the advice depends on whether the step can be
-        # repeated.
+        # `best_effort` without `retry` makes a single attempt. So advise a `retry` with it, unless the step has one, or
+        # its activity is not safe to repeat.
         if _has_retry(node):
             effort = "`best_effort` if its work may stay"
         elif activity.definition.idempotent:
@@ -160,7 +165,10 @@ def _warn_of_single_attempt(checker: Body, node: ast.ComputeStmt) -> None:
 
 
 def _check_child(checker: Body, node: ast.ChildStmt, *, may_lose: bool) -> None:
-    """Report a `call` that may be cancelled halfway without `best_effort`. ``node.detached`` means `start`."""
+    """Report a child workflow that a lost race or a timeout may cancel halfway, unless it is `best_effort`.
+
+    `call` waits for its child. `start` does not, and its node is ``detached``.
+    """
     if node.detached and node.best_effort is not None:
         message = "`start` does not wait, so it has no `best_effort`"
         checker.error("RWF0220", message, node.best_effort.span)
@@ -180,7 +188,10 @@ def _check_child(checker: Body, node: ast.ChildStmt, *, may_lose: bool) -> None:
 def _check_reachable(
     checker: Body, body: list[Any], caught: list[str], span: Span, word: str
 ) -> None:
-    """Report a handler of steps if none of the ``caught`` errors can reach it. Without names, it catches all."""
+    """Report a handler around the statements ``body`` if none of the errors that it names can reach it.
+
+    ``caught`` has those names, and is empty for a handler of all errors. ``word`` is its keyword, for the message.
+    """
     # Collect the errors that the body may raise. Give up where they are not known exactly.
     raised, has_steps = set[str](), False
     for node in (each for part in body for each in _descendants(part)):
@@ -194,13 +205,13 @@ def _check_reachable(
                 return
         elif isinstance(node, ast.Deadline):
             raised |= {"DeadlineExceeded", "CompensationFailed"}
-        # An expression, such as a division or an index, or a loop with its limit.
+        # Anything else is an expression or a loop, which may raise a built-in error such as `DivisionByZero`.
         elif not isinstance(node, _NEVER_FAILING):
-            # The built-in errors that evaluating may raise, such as `DivisionByZero`.
             raised |= {*EXPRESSION_ERRORS, "Failed"}
     # A handler that names `Cancelled` or `CompensationFailed` counts as reachable, whatever the body has.
     possible = {*raised, "Cancelled", "CompensationFailed"}
     is_reachable = not possible.isdisjoint(caught) if caught else bool(raised)
+    # The mistake is to expect a step's failure in the handler, so a body without steps is not reported.
     if has_steps and not is_reachable:
         checker.diagnostics.error(
             "RWF0351",

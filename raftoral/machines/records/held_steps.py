@@ -6,12 +6,14 @@ repeated, it is *held* until an operator gives a *verdict* on it. Its record can
     open      The step is held. A verdict or the step's end removes the record.
     ended     The order was cancelled, so the step has ended, but it is still in doubt. The customer may have paid,
               so the record stays, also beyond the end of the run or of its generation (its current history).
-    checked   The order's saga keeps trying to find out the outcome, in a step at ``undo/charge#outcome``. The record
-              is not *listed* for operators meanwhile.
+    checked   The run is trying to find out the outcome by itself. The record is not *listed* for operators meanwhile.
 
-A *saga* is a block of steps that are undone if the run fails or is cancelled, each by its *compensation* at the path
-``undo/<step>``. A compensation that has failed gets an ended record too, since the workflow may have caught that
-failure. So does a step that has kept a cancelled saga from compensating.
+The last state arises in a *saga*: a block of steps that are undone if the run fails or is cancelled, each by its
+*compensation* at the path ``undo/<step>``. Before it refunds a charge that is in doubt, the saga must know whether the
+charge was made. So it attempts it again, as the step ``undo/charge#outcome``.
+
+Work that was not undone gets an ended record too: a compensation that has failed, since the workflow may have caught
+that failure, and a step whose work a cancelled run could not undo.
 
 The run's own record summarizes these in `Run.first_hold`: the kind, the activity and the error of the first one, or
 nothing. Each function that writes returns the run with that summary, for the caller to store.
@@ -44,6 +46,7 @@ if TYPE_CHECKING:
 HELD, IN_DOUBT, CHECKED = "held", "in_doubt", "checked"
 """The kinds of `Run.first_hold`: the step is open, has ended, or is not listed."""
 
+# The sections of a run's keys. Checked records are stored with the ended ones.
 _OPEN: Final = b"H/"
 _ENDED: Final = b"D/"
 _LAST_RESOLVED: Final = b"L"
@@ -55,8 +58,9 @@ _GENERATION_DIGITS_MAX: Final = 18
 class Hold(NamedTuple):
     """A step that has needed a verdict ``since`` that time.
 
-    ``keys`` is the generation that the run put into its idempotency keys when the step ran (`Run.key_generation`). A
-    continue-as-new changes that number, and a retry does not. ``once`` says whether the step is ``at_most_once``.
+    A run that continues as new starts a fresh history, and may then have another step `charge`. ``keys`` tells the two
+    apart: it is the run's `Run.key_generation` when the step ran, a number that each continue-as-new changes.
+    ``once`` says whether the step is ``at_most_once``.
     """
 
     path: str
@@ -77,9 +81,10 @@ class Hold(NamedTuple):
 
 def find(reader: Reader, run: Run, name: str) -> Hold | None:
     """Return the record with this `Hold.name`, or None."""
+    # The name may be that of an open step, or of an ended one in the current generation.
     keys = [_open_key(run, name), _ended_key(run, run.key_generation, name)]
     path, _, generation = name.rpartition("@")
-    # ``charge@2`` names a step of generation 2. A longer number might not fit into a key.
+    # Or it is like ``charge@2``, an ended step of generation 2.
     if generation.isdecimal() and len(generation) <= _GENERATION_DIGITS_MAX:
         keys.append(_ended_key(run, int(generation), path))
     # A run without ``first_hold`` has no records, which spares the reads.
@@ -108,6 +113,7 @@ def first_in_doubt(reader: Reader, run_id: RunId) -> Hold | None:
 
 def summarized(reader: Reader, run: Run) -> Run:
     """Return the run with the `Run.first_hold` of its records."""
+    # Prefer a record that is listed, and otherwise take a checked one.
     first = next(chain(listed(reader, run), of_run(reader, run)), None)
     if first is None:
         return run._replace(first_hold=())
@@ -186,7 +192,10 @@ def on_checked_again(txn: Transaction, run: Run, hold: Hold) -> Run:
 
 
 def on_step_ended(txn: Transaction, run: Run, event: ActivityEnded, *, matters: bool) -> Run:
-    """Remove the record of a step, or keep it as ended if its outcome is unknown and ``matters``."""
+    """Remove the record of a step, or keep it as ended if its outcome is unknown and ``matters``.
+
+    An outcome does not matter if the step only sent a request for an approval that has since been withdrawn.
+    """
     # The end of ``undo/charge#outcome`` also decides on the record of `charge`.
     for path in dict.fromkeys((event.path, _checked_step(event.path))):
         if (hold := find(txn, run, path)) is not None:
@@ -226,7 +235,10 @@ def add_ended(
 
 
 def on_skipped(txn: Transaction, run: Run, path: str) -> Run:
-    """Remove the records of a skipped compensation, and of the step that it was to undo."""
+    """Handle an operator's decision to skip the compensation at ``path``, such as ``undo/charge``.
+
+    That removes its record, and those of ``undo/charge#outcome`` and of `charge`.
+    """
     for each in (path, path + OUTCOME, path.removeprefix(UNDO)):
         if (hold := find(txn, run, each)) is not None:
             run = remove(txn, run, hold)
@@ -241,25 +253,33 @@ def on_run_ended(txn: Transaction, run: Run, *, keeps_compensations: bool) -> Ru
     """
     for hold in [each for each in of_run(txn, run) if each.is_checked or not each.has_ended]:
         _end(txn, run, hold, in_doubt=hold.in_doubt)
+        # `_end` has deleted the record unless it was in doubt. Put that of a compensation back, as ended.
         if keeps_compensations and not hold.in_doubt and hold.path.startswith(UNDO):
             _put(txn, run, hold._replace(has_ended=True))
     return summarized(txn, run)
 
 
 def on_restored(txn: Transaction, run: Run) -> None:
-    """Put all held steps in doubt, since the original cluster may have attempted them again after the backup."""
+    """Put all of a run's records in doubt, after the cluster was restored from a backup.
+
+    The original cluster may have attempted those steps again after the backup was taken.
+    """
     for hold in [*of_run(txn, run)] if run.first_hold else ():
         _put(txn, run, hold._replace(in_doubt=True))
 
 
 def rebuild(txn: Transaction, run: Run, events: Iterable[Event], now: int) -> Run:
-    """Record the steps that are held at the end of the history of a retry or a fork."""
+    """Record the steps that are still held at the end of ``events``.
+
+    These are the first events of an earlier history, from which a retried or forked run continues.
+    """
     held: dict[str, AttemptFailed] = {}
     for event in events:
         if isinstance(event, AttemptFailed) and event.held:
             held[event.path] = event
         elif held and isinstance(event, ActivityEnded | StepResolved | StepSkipped):
             held.pop(event.path, None)
+            # Skipping ``undo/charge`` also ends the hold of ``undo/charge#outcome``.
             held.pop(event.path + OUTCOME, None)
     for event in held.values():
         run = add(txn, run, event, now)

@@ -1,5 +1,7 @@
 """Finds the failures, the cancellations and the clean-up in a history, for a retry. Pure functions of events.
 
+To *retry* a failed run is to drop the end of its history, so that the run executes those steps again.
+
 *Clean-up* is a step that code requests while an exception propagates, as in a `finally` block; its event says so. It
 needs special care when a retry drops it:
 
@@ -8,12 +10,14 @@ needs special care when a retry drops it:
     finally:
         yield unlock()             # Has succeeded, but must run again: the new attempt takes the lock again.
 
-`raftoral.machines.retry.truncation` uses the last two functions to find such steps. A step's *lane* is ``(group,
-branch, group, branch, ...)`` for the concurrent branches that enclose it (`raftoral.machines.retry.lanes`).
+`final_cleanup` and `cleanup_after_repeated` find such steps.
 
-A new retry refuses to drop a step with an effect, such as `unlock` (`raftoral.machines.retry.effectless`). But a log
-may still hold the retry of an earlier release, which drops it. Replicas use these functions to apply such commands, and
-must all get the same results. So changing those requires a new cluster format (`raftoral.formats`).
+A *group* is a set of concurrent branches. A step's *lane* lists the groups and branches around it, outermost first: it
+is ``()`` in the main code, ``(group, branch)`` inside one branch, and two items longer for each further level.
+
+Only retries that earlier releases have put into the Raft log drop a step with an effect, such as `unlock`; a new one is
+refused instead. Every replica must apply those old entries alike, so a change to the results of these functions
+requires a new cluster format (`raftoral.formats`).
 """
 
 from __future__ import annotations
@@ -57,14 +61,15 @@ def failure_name(event: Event) -> Value:
 
 def is_cancellation(event: Event) -> bool:
     """Return whether an event ends a step because its branch was cancelled."""
-    # The names with `Ask` are those of steps on other runs, such as an update. Their target can fail with "Cancelled"
-    # too, so `AskEnded` has a flag for this, and must be tested before its base class `ActivityEnded`.
+    # An *ask* is a step that calls another run, such as an update. That run can itself answer with the error
+    # "Cancelled", so the name proves nothing, and a flag is used. `AskEnded` is a subclass of `ActivityEnded`, and so
+    # must be tested first.
     if isinstance(event, AskEnded):
         return event.is_stopped
-    # A child that its parent has stopped has a flag too. The last two classes say that the code has stopped waiting for
-    # a child, or for another run.
+    # The same holds for a child.
     if isinstance(event, ChildEnded):
         return event.stopped
+    # `ChildAbandoned` and `AskDetached` say that the code has stopped waiting for a child or for an ask.
     return isinstance(event, ChildAbandoned | AskDetached) or (
         isinstance(event, ActivityEnded) and failure_name(event) == "Cancelled"
     )
@@ -92,14 +97,15 @@ def cleanup_steps(events: Sequence[Event]) -> set[str]:
 def final_cleanup(events: Sequence[Event], since: int) -> set[str]:
     """Return the clean-up steps that belong to the run's end, which started at position ``since``.
 
-    These are the ones after that position, and the earlier ones after which the run took no ordinary step.
+    These are the ones from that position on, and the earlier ones after which the run took no ordinary step. If the
+    code has caught an error after `unlock` and gone on with other steps, that `unlock` is not part of the end.
     """
     marked = cleanup_steps(events)
     # Fast path: the run has no clean-up.
     if not marked:
         return marked
-    # The scan runs backwards. `ordinary` has the lanes of the ordinary steps that it has passed, and `has_event_after`
-    # ignores those in concurrent branches.
+    # The scan runs backwards, so `ordinary` has the ordinary steps that come later in the history. `has_event_after`
+    # ignores those in a concurrent branch, which do not show that this branch went on.
     lanes, ordinary, final = lanes_of(events), LaterEvents(), set[str]()
     for at, event in reversed([*enumerate(events)]):
         if isinstance(event, ActivityEnded | ChildRequested) and event.cleanup:
@@ -125,8 +131,8 @@ def cleanup_after_repeated(
     if not marked:
         return marked
     lanes, found = lanes_of(events), set[str]()
-    # The scan runs backwards, so it meets clean-up before the step whose end has led to it. `pending` has the clean-up
-    # for which it has yet to reach that step, by lane. `lanes_by_group` has those lanes by their innermost group.
+    # The scan runs backwards, so it meets `unlock` before the failure that has led to it. `pending` has, by lane, the
+    # clean-up steps whose cause it has yet to reach. `lanes_by_group` has those lanes by their innermost group.
     pending = defaultdict[Lane, set[str]](set)
     lanes_by_group = defaultdict[str, set[Lane]](set)
 
@@ -141,7 +147,8 @@ def cleanup_after_repeated(
         if path in marked:
             add(lane, [path])
         elif isinstance(event, BranchesOpened):
-            # The scan leaves a group at its opening, so clean-up in its branches was caused outside it.
+            # The group at `path` starts here, and the clean-up that is still pending in its branches has no cause
+            # inside them. So it moves to the lane around the group, where the search goes on.
             add(lane, [each for inner in lanes_by_group[path] for each in pending.pop(inner, ())])
         elif is_cancellation(event) or (is_failure(event) and path in repeated):
             # This step runs again. So does the clean-up after it, in its own branch and in the enclosing ones. Each

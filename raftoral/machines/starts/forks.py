@@ -7,7 +7,10 @@ carries the events themselves. `raftoral.runtime.control.retry.retry_and_fork` h
 A history can be larger than a log entry. `split` then sends its start ahead in `StageFork` commands, which the group
 stores under a digest. The final `Adopt` names that digest, and takes the staged events.
 
-A fork has no parent. Its *generation*, the number of its history, is one above its source's.
+A fork has no parent. A run can have several histories in turn, as when it continues as new, and numbers them by
+*generation*. A fork's generation is one above its source's.
+
+Except for `split`, this code runs on every replica, when it applies the command.
 """
 
 from __future__ import annotations
@@ -65,12 +68,14 @@ def split(command: commands.Adopt) -> list[commands.StageFork | commands.Adopt]:
     # The position at which each command's share of the events starts.
     starts, size = [0], 0
     for position, data in enumerate(events):
-        # An event that is too large by itself still needs a command, so an empty share is never closed.
+        # Start a new share if the event does not fit. An event that is too large even alone goes into the share that is
+        # still empty.
         if size and size + len(data) > FORK_BYTES_MAX:
             starts.append(position)
             size = 0
         size += len(data) + EVENT_OVERHEAD_BYTES
-    # The usual case: the events fit into one entry.
+    # The usual case: the events fit into one entry. The loop's test leaves out the last event's overhead, so this does
+    # too.
     if len(starts) == 1 and size <= FORK_BYTES_MAX + EVENT_OVERHEAD_BYTES:
         return [command]
     digest = sha256(pack_record([command.run_id, events, times])).digest()
@@ -85,7 +90,7 @@ def split(command: commands.Adopt) -> list[commands.StageFork | commands.Adopt]:
 def stage(context: CommandContext, command: commands.StageFork) -> Result:
     """Store some events of a large fork, until its `Adopt` takes them or they expire."""
     _check_digest(command.digest)
-    # They expire by the group's ``age``, its total uptime.
+    # The events are stamped with the group's *age*, its total uptime, by which they expire.
     staged_forks.put(context.txn, command, retention.age(context))
     return ok_result()
 
@@ -100,8 +105,8 @@ def check_size(events: list[bytes], *, is_staged: bool) -> None:
 
     A fork that ``is_staged`` may be as large as any history. Any other must fit into one log entry.
     """
-    # 1 is the normal limit, which no retry has multiplied.
     if is_staged:
+        # `capacity` multiplies the limit for a run that a retry has given more room. A fork gets the plain limit.
         limit = history.bytes_max(capacity=1, is_large=_is_large(events))
         size = sum(map(history.counted_size, events))
     else:
@@ -127,10 +132,13 @@ def _is_large(events: list[bytes]) -> bool:
 
 def fork(context: CommandContext, command: commands.Adopt) -> Result:
     """Start a fork, or join the one that a duplicate of the command has started."""
+    # Check the syntax of the ids. The source may be a child run, whose id has a longer form.
     runs.check_run_id(command.run_id)
     runs.check_child_id(command.source_id)
-    # Refuse the fork if its id belongs to another Raft group.
+    # Refuse the fork if its id belongs to another Raft group. `fenced` also covers the new ids that this group has
+    # passed on to a group that was added later.
     check_slot(context.txn, command.run_id, fenced=True)
+    # `search` names the attributes by which users can find the run.
     search.check_names(command.search)
     source = f"{command.source_id}@{command.position}"
     if command.staged:
@@ -147,8 +155,9 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
         return ok_result(*results.Started("joined", existing.version))
     # Refuse for now if the group has its maximum number of live runs.
     check_capacity(context.txn)
-    # If an operator has set the source's group's clock back, the copied times are `ahead` of it by that much. The fork
-    # continues on the source's clock, so that its timers stay right.
+    # Suppose that an operator has set the cluster's time back by an hour since the source started. The source's history
+    # keeps its own clock, which is then `ahead` by an hour. The fork continues on that clock (`clock_offset`, below),
+    # so that the copied timers stay right.
     if context.now + command.ahead > history.DUE_MAX:
         raise UsageError("the time of a fork must be before the year 10000")
     events = _decode_prefix(command)
@@ -157,7 +166,8 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
     started = events[0]
     assert isinstance(started, RunStarted), "checked with the prefix"
     input_hash = sha256(normalize_packed(pack(started.input, floats=True))).digest()
-    # A purged run still reserves its id for a while, by its tombstone.
+    # A run that has been purged leaves a *tombstone*, which reserves its id for a while. The error says whether that
+    # run had the same workflow and input.
     tombstone = purged_runs.find(context.txn, command.run_id)
     if tombstone is not None:
         work = purged_runs.work_digest(command.name, input_hash)
@@ -169,11 +179,12 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
             "run_conflict",
             f"an earlier run {command.run_id} may still have descendants; fork under another id",
         )
-    # Refuse for now if the keys of such an earlier run are still being deleted.
+    # Refuse for now if the stored data of such an earlier run is still being deleted.
     retention.check_cleared(context.txn, command.run_id)
-    # ``meaning_hash`` and ``catalog_index`` identify the version's code. ``key_generation`` goes into the idempotency
-    # keys of the fork's steps. ``restored`` says that a cluster which was lost after a backup may have done some of its
-    # steps.
+    # The id is free, so build the run's record. ``meaning_hash`` and ``catalog_index`` identify the version's code.
+    # ``key_generation`` goes into the idempotency keys of the fork's steps. ``restored`` says that the source comes
+    # from a backup, and may have done more than the copied events show. The *owner* is the node that will execute the
+    # run.
     run = transitions.next_record(
         Transition.FORK,
         old=None,
@@ -197,6 +208,7 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
         clock_offset=context.offset - command.ahead,
         **owners.owner_fields(context, owners.default_owner(context.txn, command.run_id)),
     )
+    # The first event describes the run, so it must describe the fork instead of the source.
     events[0] = started._replace(
         version=run.version,
         meaning_hash=run.meaning_hash,
@@ -207,11 +219,12 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
     now = context.time_of(run)
     # The copied events keep their times, if the command has them, but none may be in the future.
     times = [Millis(min(at, now)) for at in command.times] or [now] * len(events)
-    # The time limits of the steps that are open in the copy start again.
+    # A fork made a day later would time out at once, so the time limits of its open steps may start again.
     if command.renews:
         generations.renew_limits(now, events, times)
-    # The copy may end in a pause of the source, but the fork is not paused. Without `Resumed`, the node that executes
-    # it would assume after a crash that the pause has kept every attempt from starting.
+    # The copy may end while the source was paused, but the fork is not paused, so record that. Otherwise, after a
+    # crash, the owner would conclude from the pause that no attempt can have been running. Histories with older rules
+    # do not get this event.
     if rules_of(started.rules).forks_lift_pauses and generations.ends_paused(events):
         events.append(history.Resumed())
         times.append(now)
@@ -220,7 +233,8 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
         run = enqueue(context, run, command.queue, command.key, command.priority)
         events.append(history.Paused(queued_runs.reason_of(run)))
         times.append(now)
-    # Suffixes for the idempotency keys whose work the source has compensated, so that the fork can do that work again.
+    # Suppose that the source has charged a card and then refunded it. If the fork charged under the same idempotency
+    # key, the provider would ignore it. `renewed_keys` lists such keys, which the fork must not send unchanged.
     renewed_keys.store(context, run.id, command.renewed_keys)
     # Derive the fork's timers, callbacks and search entries from the events, and store it.
     generations.rebuild(context, run, events)
@@ -235,13 +249,15 @@ def _decode_prefix(command: commands.Adopt) -> list[Event]:
     check_size(command.events, is_staged=bool(command.staged))
     if command.staged and len(command.events) < command.position:
         raise Refused("unavailable", "the first events of the fork have expired; try again")
+    # The command must have exactly ``position`` events: at least one, and fewer than a full history.
     if not 0 < len(command.events) == command.position < history.HISTORY_EVENTS_MAX:
         raise UsageError(
             f"cannot fork at position {command.position:,} with {len(command.events):,} events"
         )
     if len(command.times) not in (0, command.position):
         raise UsageError(f"expected {command.position:,} timestamps, not {len(command.times):,}")
-    # Validating megabytes would hold up every member. The events come from a stored history.
+    # Fully validating a large value would hold up every replica, and these events come from a stored history. So a run
+    # that may have large values gets the decoder that trusts their encoding.
     decode = history.decode_from_owner if _is_large(command.events) else history.decode_untrusted
     try:
         events = [*map(decode, command.events)]
@@ -255,7 +271,7 @@ def _decode_prefix(command: commands.Adopt) -> list[Event]:
     if events[0].name != command.name:
         raise UsageError(f"these events belong to workflow {events[0].name}, not {command.name}")
     # The response to an open step would go to the source, so the fork would wait forever. That holds for a message to
-    # another run, and below for a child or a callback.
+    # another run, and below for a child or a callback. Each loop raises for the first such step.
     for path, ask in open_messages(events).items():
         raise UsageError(
             f"the {ask.verb} of step `{path}` is in flight there, and it belongs to run {command.source_id}; "

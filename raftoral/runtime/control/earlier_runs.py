@@ -5,7 +5,9 @@ fixed, the next start continues that run, and the same call would start a second
 
 So if a node is the only one of its cluster, it notes its unfinished runs when it starts, before any of them can end. It
 refuses the first call with the same workflow and input, and names the run. A later equal call is accepted, since a
-server may well mean to repeat its work.
+server may well mean to repeat its work. `Node.start`, which does not wait for the result, only gets a warning.
+
+Runs are spread over several Raft *groups*, each with its own log and state.
 """
 
 from __future__ import annotations
@@ -64,15 +66,18 @@ class EarlierRuns:
         state = self._routing.state(group)
         for run_id in [*islice(runs.live_ids(state), self._room)]:
             self._room -= 1
-            # No caller has started a child or a scheduled run, and a cancelled run is not meant to finish.
+            # A run with a `parent` belongs to another run or to a schedule, and not to the script. A cancelled run is
+            # not meant to finish.
             run = runs.find(state, run_id)
             if run is None or run.parent or run.cancel_asked:
                 continue
             by_input = self._ids.setdefault(run.name, {})
             ids = by_input.setdefault(run.input_hash, [])
             ids.append(run_id)
-            # The stored input changes with encryption, or if a parameter gains a default. The input as the caller sent
-            # it does not, so note its digest too. `run.request` has the digest of the whole start, which contains it.
+            # The same call can give another stored input next time, as when the fix has added a parameter with a
+            # default. So also file the run under the digest of the input as the caller sent it. `run.request` joins the
+            # start's request id and a digest, part of which covers the input. Runs of older releases have no such
+            # digest.
             _, start_digest = runs.split_start(run.request)
             if sent := deduplication.input_digest(start_digest):
                 by_input.setdefault(sent, ids)
@@ -83,9 +88,11 @@ class EarlierRuns:
     async def check(self, op: Start, command: StartRun) -> None:
         """Check a start whose caller has given no id against the runs that were unfinished when this node started.
 
+        ``op`` is the caller's request, and ``command`` the log entry that would carry it out, with a generated id.
         If workflow and input are equal, the first `Node.run` raises `RunConflict`. A `Node.start` only gets a warning.
         """
-        # Wait until these groups have applied their logs, which makes `on_applied` note their runs.
+        # A script calls this right after the start, when some groups may not have been read yet. `barrier` waits until
+        # a group has applied its log, which makes `on_applied` note its runs.
         for group in [*self._unread]:
             await self._routing.barrier(group)
         if not (by_input := self._ids.get(command.name)):
@@ -93,12 +100,12 @@ class EarlierRuns:
         # Look the input up by both digests: as the caller has sent it, and as it would be stored.
         as_sent = deduplication.input_digest(command.sent)
         ids = by_input.get(as_sent) or by_input.get(starting.input_hash(command))
-        # If the start's generated id is among them, a client is only sending the earlier run's own start again. And if
-        # other nodes have joined since, this node is no lone script.
         if not ids:
             return
+        # A client is sending the earlier run's own start again, as after a lost response. That starts no second run.
         if command.run_id in ids:
             return
+        # Other nodes have joined since the start, so this is a cluster and no script.
         if not self._is_alone():
             return
         quoted = json.dumps(ids[0], ensure_ascii=False)
@@ -108,13 +115,15 @@ class EarlierRuns:
             "Unless it was stopped, such a run continues by itself, so"
         )
         result = f"To get its result, add `id={quoted}` to this call"
-        # `awaits_new_id` marks a call of `Node.run`. Any other start only gets a warning, through its `screening`.
+        # `awaits_new_id` marks a call of `Node.run`. Any other start goes ahead, and `screening` takes a warning to its
+        # caller.
         if not op.awaits_new_id:
             op.screening.warn([f"{problem} this start without an id repeats its work. {result}"])
             return
-        # Only the first equal call is refused.
+        # Only the first equal call is refused. Both digests share this list, so it is emptied for both.
         ids.clear()
-        # `quoting("")` marks the message as free of run data, so that any caller may see all of it.
+        # A caller that may not read the data of runs gets errors without the text that they quote. `quoting("")` says
+        # that this one quotes none.
         raise RunConflict(
             f"{problem} another would repeat its work. {result}. To start another all the same, pass a new `id`"
         ).quoting("")

@@ -14,13 +14,13 @@ would charge the card again. So a fork keeps the events before the change, and t
 - Timers, retries, signals and updates follow the same rules as on a node (`raftoral.owner.decisions`).
 - Any other step, such as `review`, stays pending until the user supplies a result.
 
-This module has the clock, which all children share, and chooses the next event among all runs. `fork_run` simulates one
-run, `attempts` its running activities, and `asks` and `delivery` its steps on other runs. A new run is a fork of a
-history with one event. No existing history is modified, and no cluster is changed.
+A run and its children form a *tree*. This module has their common clock, and chooses the next event among all of them;
+each is simulated by a `ForkRun`. A *local* run, which the user starts in the debugger, is a fork of a history with one
+event. No existing history is modified, and no cluster is changed.
 
 A *decision* is the next action that a node's rules prescribe for a pending step (a ``wait``), such as `Later`. A
 *route* is the sequence of step paths from the top-level run to a child run. A ``cut`` is the number of events that a
-run keeps.
+run keeps. A run that continues as new starts a fresh history, its next *generation*, which the tree treats as a child.
 """
 
 from __future__ import annotations
@@ -77,11 +77,12 @@ class ForkBuilder:
         clock = base.clock if is_end else target.times[cut - 1]
         # Events are numbered across the whole tree, and the fork continues after the highest number.
         sequence = max(_last_event_number(each) for _, each in base.tree())
-        # A new local run has one event, so it gets the seed 0, which is also the default of a test.
+        # The seed depends only on the cut, so the same fork gets the same random numbers. A new local run has one
+        # event, and so the seed 0.
         rng = Random(cut - 1 if base.is_local else cut)  # noqa: S311 - forks must be reproducible
         mocks, silent = {**base.mocks}, base.silent_since
-        # The time limits of recorded attempts count from when the user first advanced the clock (`silent_since`). A
-        # fork that starts before then forgets it.
+        # A recorded history does not say when an attempt started, so its timeout counts from `silent_since`: the time
+        # at which the user first advanced the clock. A fork from before that time has not been advanced yet.
         silent = silent if silent is not None and silent <= clock else None
         # `base.now` is the cluster's time when a live run was read. A fork that starts in the past does not jump to it.
         now = base.now if is_end or clock >= base.now else 0
@@ -97,6 +98,7 @@ class ForkBuilder:
             choose,
             activity,
         )
+        # `cut_of` says how many events each run of the tree keeps. A fork at the end keeps them all.
         cut_of = (lambda each: len(each.times)) if is_end else cut_points(base, route, cut, clock)
         self._top = self.run = ForkRun(self._shared, base, cut_of)
         for path in route:
@@ -104,12 +106,16 @@ class ForkBuilder:
                 raise UsageError("cannot fork this child: its complete history is not available")
             self.run = self.run.children[path]
         self.mocks = self._shared.mocks
+        # Messages that one run of the tree has sent to another before the cut, and that are unread, must be waiting
+        # again.
         restore_mailboxes(self._top)
         self._reach_present()
         for each in [*self._top.tree()]:
             # Let the code run to its next waits.
             each.add_yielded()
-            # Only forks have a `sequence`. One that is continued at its end has closed its abandoned children already.
+            # Suppose that the parent gave up a child before the cut, but the child's kept events do not show that yet.
+            # Then the child is closed now. A fork that is continued at its end has done so already. A history from a
+            # cluster has no `sequence`.
             continues_a_fork = base.sequence and is_end
             if not continues_a_fork:
                 each.close_abandoned()
@@ -204,6 +210,7 @@ class ForkBuilder:
         needs_user = is_paused or not all(_passes_by_itself(*each) for each in decisions)
         if first:
             return first.queue[0].time - 1
+        # 0 is in the past, so the clock stands still. `DUE_MAX` is the latest possible time.
         return 0 if needs_user else h.DUE_MAX
 
     def _step(self, until: int | None) -> bool:
@@ -213,22 +220,25 @@ class ForkBuilder:
         """
         self._reach_present()
         newest, has_time_left = self._top.newest, (until or 0) > self._shared.clock
-        # A recorded run stops at continue-as-new. Time can pass only in its next generation.
+        # If the top-level run has stopped at a continue-as-new, only its next generation can use the time that is left.
         if has_time_left and newest.continue_as_new():
             return True
-        # An alarm is the end of the run's delay, or of its time limit.
+        # An *alarm* starts a run whose start was delayed, or cancels one that has exceeded its time limit.
         if newest.next_alarm() <= self._shared.clock:
             newest.ring_alarm()
             return True
         recorded_next, decisions = self._candidates(recorded=until is None)
         first = min(recorded_next, key=_recorded_order, default=None)
-        # Recorded events that are due take priority over new decisions, except for messages and the end of a child.
+        # A recorded event that is due comes before new decisions, which keeps the recorded order. Three decisions do
+        # not wait for it: taking a message from the mailbox, one about a child, and a delivery between two runs.
         is_due = first is not None and first.queue[0].time <= self._shared.clock
         for run, wait, decision in decisions:
             takes_message = getattr(decision, "takes", False)
             is_urgent = takes_message or wait.path in run.children or isinstance(decision, Deliver)
             if (not is_due or is_urgent) and run.apply_decision(wait, decision):
                 return True
+        # Nothing is left to decide now. Jump to the next due time within the limit, or else reuse the next recorded
+        # event.
         if until is None:
             until = self._time_limit(first, decisions)
         if (due_times := self._due_times(decisions)) and min(due_times) <= until:
@@ -241,6 +251,7 @@ class ForkBuilder:
 
     def _due_times(self, decisions: list[tuple[ForkRun, Wait, object]]) -> list[int]:
         """Return the times at which something happens: a decision, a message's arrival, or a delay or time limit."""
+        # A decision that must be made again later has that time in `at` (as `Later` has) or in `until`.
         times = [
             getattr(each, "at", None) or getattr(each, "until", None) for *_, each in decisions
         ]
@@ -255,33 +266,40 @@ def cut_points(top: History, route: Route, cut: int, clock: int) -> Callable[[Hi
     The ancestors of the run at ``route`` are cut so that they are still waiting for it. No run keeps an event
     from after ``clock``, which a step on it would see too early.
     """
+    # The cuts of the run at `route` and of its ancestors. Those of all other runs follow from the time.
     fixed = {top.at(route): cut}
     for depth, path in enumerate(route):
         ancestor = top.at(route[:depth])
         positions = [at for at, event in enumerate(ancestor.trace.events) if path_of(event) == path]
         if positions:
+            # The ancestor keeps its events until `clock`, within two bounds: it must have requested the child, and must
+            # neither have seen the child's end nor have ended itself.
             requested_at, *ended_at = positions
             before_own_end = len(ancestor.times) - (1 if ancestor.has_ended else 0)
             at_most = ended_at[0] if ended_at else before_own_end
             until_clock = bisect_right(ancestor.times, clock)
             fixed[ancestor] = max(requested_at + 1, min(at_most, until_clock))
         else:
-            fixed[ancestor] = len(ancestor.times)  # An earlier generation.
+            # No step has this path, so it leads to the next generation. The earlier one stays whole.
+            fixed[ancestor] = len(ancestor.times)
     target = top.at(route)
 
     def cut_of(history: History) -> int:
         if history in fixed:
             return fixed[history]
         count = bisect_right(history.times, clock)
-        # Forks number their events across all runs, which also orders those with the same time.
+        # Several events may have the time `clock`. A fork has numbered its events across all runs, so keep only those
+        # that came before the first event that the target drops.
         if history.sequence and target.sequence:
             earlier = bisect_right(history.sequence, target.sequence[cut] - 1)
             count = min(count, earlier)
-        # The numbers of recorded runs are not comparable, so keep at least the events from before `clock`.
+        # Events from a cluster were numbered separately for each run, so the comparison above may drop too many. Keep
+        # at least those from before `clock`.
         if not top.is_local:
             count = min(
                 max(count, bisect_left(history.times, clock)), bisect_right(history.times, clock)
             )
+        # Every run keeps its first event, which starts it.
         return max(1, count)
 
     return cut_of
