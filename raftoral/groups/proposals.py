@@ -161,12 +161,13 @@ class Waiters:
 
     def expire(self, now: float) -> None:
         """Fail the local proposals whose deadline has passed."""
-        for index in [
+        overdue = [
             index
             for index, (_, waiter) in self._by_index.items()
             # The other waiters stand for proposals of peers, which keep their own deadlines.
             if type(waiter) is Proposal and waiter.deadline <= now
-        ]:
+        ]
+        for index in overdue:
             _, expired = self._by_index.pop(index)
             expired.fail(_unknown_error("it did not commit in time"))
 
@@ -230,13 +231,13 @@ class Forwarded:
                 wants = _Wants.ANNOUNCEMENT
             # The frame names only the first id. The other proposals have the following ones.
             body = [int(batch[0].kind), int(wants), first, [each.payload for each in batch]]
-            for number, proposal in enumerate(batch):
-                self._sent[first + number] = _Sent(proposal, group, node, wants_result)
+            for number, proposal in enumerate(batch, first):
+                self._sent[number] = _Sent(proposal, group, node, wants_result)
             yield Frame(Kind.PROPOSE, group, body)
 
     def not_sent(self, frame: Frame, error: RaftoralError) -> None:
         """Fail the proposals of a PROPOSE frame that could not be sent."""
-        _, _, first, payloads = frame.body
+        _kind, _wants, first, payloads = frame.body
         for number in range(first, first + len(payloads)):
             self._sent.pop(number).proposal.fail(error)
 
@@ -248,20 +249,21 @@ class Forwarded:
             frame, int, int, int, int, int, str, int, str
         )
         # The counts bound the loops below, so a peer must not be able to make them huge.
-        if not 0 <= accepted + refused <= self._last_id or min(accepted, refused) < 0:
+        if accepted < 0 or refused < 0 or accepted + refused > self._last_id:
             raise PeerError("the peer responded to more proposals than it was sent")
         appended = []
-        for number in range(accepted):
-            sent = self._sent.get(first + number)
+        for offset in range(accepted):
+            number = first + offset
+            sent = self._sent.get(number)
             # The proposal has an outcome already, such as a timeout, or it was sent to another node.
             if sent is None or sent.node != sender:
                 continue
             if is_member:
-                del self._sent[first + number]
-                appended.append(Appended(sent.proposal, Index(index + number), Term(term)))
+                del self._sent[number]
+                appended.append(Appended(sent.proposal, Index(index + offset), Term(term)))
             elif not sent.wants_result:
                 # This node has left the group since, so it receives neither the entry nor the result.
-                del self._sent[first + number]
+                del self._sent[number]
                 sent.proposal.fail(unknown_after_removal())
         for number in range(first + accepted, first + accepted + refused):
             sent = self._sent.get(number)

@@ -17,7 +17,7 @@ from collections import Counter, defaultdict
 from contextlib import suppress
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftoral.convert import to_json
 from raftoral.interface.explanations import duration_text
@@ -42,7 +42,7 @@ from raftoral_repl.languages.python import as_data
 from raftoral_repl.trace import Trace, path_of
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Mapping
 
     from raftoral.ids import RunId
     from raftoral.interface.views import WorkflowView
@@ -56,11 +56,39 @@ COLUMNS: Final = 200
 LANES_MAX: Final = 60
 BRANCHES_MAX: Final = 12
 LABELS_MAX: Final = 30
+_LABEL_WIDTH: Final = 40
 PARTS_MAX: Final = 100
 PART_WIDTH: Final = 2_000
 JSON_BYTES_MAX: Final = 512 * 1024
 TIMEOUT: Final = "timeout"
 """The name displayed for a timer that acts as a timeout."""
+
+_OUTCOME_MARKS: Final = ("", "failed", "retry")
+"""The marks of a success, a failure and a retry, in the order in which a `StopView` counts them."""
+
+
+class _Step(NamedTuple):
+    """What identifies a lane, such as ``("compute", "charge", "12:5")``. "compute" is the kind of an activity."""
+
+    kind: str
+    name: str
+    place: str
+
+
+class _Span(NamedTuple):
+    """The step ``path``, requested by the statement ``at``, is pending from position ``since`` to before ``until``."""
+
+    since: int
+    until: int
+    at: int
+    path: str
+
+
+class _Wait(NamedTuple):
+    """A branch that stands at the statement ``at``. ``path`` is the step that it waits for, or empty."""
+
+    at: int
+    path: str
 
 
 class Timeline:
@@ -90,16 +118,15 @@ class Timeline:
         self._reached: dict[str, int] = {}
         # Without a trace, only the events tell which steps are activities. `_index` replaces these entries.
         self._steps = {
-            e.path: ("compute", step_name(e), "")
+            e.path: _Step("compute", step_name(e), "")
             for e in self._events
             if type(e) is h.ActivityEnded
         }
         """The kind, name and source location of each step, by path."""
-        self._pending: list[tuple[int, int, int, str]] = []
-        """For each step: the half-open range of positions in which it is pending, its statement and its path."""
+        self._pending: list[_Span] = []
         if self._trace is not None:
             self._index(self._trace)
-        self._pending_until = {path: until for _, until, _, path in self._pending}
+        self._pending_until = {span.path: span.until for span in self._pending}
         self._outcome_positions: dict[str, list[list[int]]] = defaultdict(lambda: [[], [], []])
         """For each source location: the positions at which its step succeeded, failed, and was retried."""
         self._lanes = [*islice(self._all_lanes(), LANES_MAX)]
@@ -135,11 +162,12 @@ class Timeline:
             kind, name = kind_of(wait)
             if kind == "sleep" and self._notation.is_timeout(path):
                 name = TIMEOUT
-            self._steps[path] = kind, name, self._source_location(trace, at)
+            self._steps[path] = _Step(kind, name, self._source_location(trace, at))
             # A step of a live run that is still pending lasts beyond the last position.
-            until = trace.finished_at.get(path, len(self._events) + (not has_ended))
+            end = len(self._events) if has_ended else len(self._events) + 1
+            until = trace.finished_at.get(path, end)
             if at >= 0 and kind != "update":
-                self._pending.append((trace.requested_at[path], until, at, path))
+                self._pending.append(_Span(trace.requested_at[path], until, at, path))
 
     def _source_location(self, trace: Trace, at: int) -> str:
         """Return a stop's place in the diagram. For a stop in a function that is not drawn, return the call site."""
@@ -156,19 +184,19 @@ class Timeline:
                 return f"{stop.line}:{stop.column}"
         return ""
 
-    def _step(self, event: h.Event) -> tuple[str, str, str]:
+    def _step(self, event: h.Event) -> _Step:
         """Return the kind, name and source location of an event's step."""
         path = path_of(event)
         if isinstance(event, h.CellSet):
-            return "checkpoint", last_key(path), ""
+            return _Step("checkpoint", last_key(path), "")
         if isinstance(event, h.UpdateResponded):
-            return "step", f"response to {last_key(event.accepted)}", ""
-        return self._steps.get(path) or ("step", last_key(path), "")
+            return _Step("step", f"response to {last_key(event.accepted)}", "")
+        return self._steps.get(path) or _Step("step", last_key(path), "")
 
     # -------------------------------------------------------------- lanes
     def _all_lanes(self) -> Iterator[LaneView]:
         """Yield a lane (a row of the timeline) for each step, checkpoints first. Fills ``_outcome_positions``."""
-        numbers: dict[tuple[str, str, str], list[int]] = defaultdict(list)
+        numbers: dict[_Step, list[int]] = defaultdict(list)
         for number, event in enumerate(self._events):
             if path_of(event) and not isinstance(event, h.WithoutLane):
                 step, mark = self._step(event), self._marks[number]
@@ -176,51 +204,58 @@ class Timeline:
                 is_outcome = mark or isinstance(event, h.WaitResolved)
                 # A compensation has the place of the step that it undoes, and must not count for that step.
                 if is_outcome and not event.path.startswith("undo/"):
-                    _kind, _name, place = step
-                    outcome = ("", "failed", "retry").index(mark)
-                    self._outcome_positions[place][outcome].append(number + 1)
+                    outcome = _OUTCOME_MARKS.index(mark)
+                    self._outcome_positions[step.place][outcome].append(number + 1)
         pending = {
-            self._steps[path] for _, until, _, path in self._pending if until > len(self._events)
+            self._steps[span.path] for span in self._pending if span.until > len(self._events)
         }
         steps = dict.fromkeys([*numbers, *sorted(pending)])
-        for step in sorted(steps, key=lambda each: each[0] != "checkpoint"):
+        for step in sorted(steps, key=lambda each: each.kind != "checkpoint"):
             yield self._lane(*step, numbers[step], is_pending=step in pending)
 
     def _lane(
         self, kind: str, name: str, place: str, numbers: list[int], *, is_pending: bool
     ) -> LaneView:
-        """Build the lane of one step from the ``numbers`` of its events.
+        """Build the lane of one step from the ``numbers`` of its events, which are indexes into the history."""
+        columns = self._columns(numbers)
+        # A pending step may have no event yet, so it can both begin and end in the future.
+        future = len(self._events) + 1
+        first = numbers[0] + 1 if numbers else future
+        last = future if is_pending else numbers[-1] + 1
+        summary = [self._pending_state(kind, numbers)] if is_pending else []
+        labels = {}
+        if kind == "checkpoint":
+            labels = {str(n + 1): self._checkpoint_label(name, n) for n in numbers[:LABELS_MAX]}
+        elif numbers:
+            summary = self._summary(numbers) + (summary or [self._duration(numbers)])
+        return LaneView(name, kind, place, first, last, columns, ", ".join(summary), labels)
+
+    def _columns(self, numbers: list[int]) -> str:
+        """Draw a lane's events as a string such as ``..r.r..o``, which spans the whole history.
 
         Each column is a letter: "." nothing, "b" begun, "o" completed, "r" to be retried, "x" failed.
         """
         total = len(self._events)
         columns = ["."] * min(total, COLUMNS)
         for number in numbers:
-            at = number * len(columns) // total
-            # A column can hold several events. The most severe one wins, since "." < "b" < "o" < "r" < "x".
+            column = number * len(columns) // total
             ok_letter = "o" if isinstance(self._events[number], h.WaitResolved | h.CellSet) else "b"
             letter = {"": ok_letter, "retry": "r", "failed": "x"}[self._marks[number]]
-            columns[at] = max(columns[at], letter)
-        # A pending step may have no event yet. `total + 1` stands for the future.
-        first = numbers[0] + 1 if numbers else total + 1
-        last = total + 1 if is_pending else numbers[-1] + 1
-        pending = "in flight" if kind == "compute" else "waiting"
-        labels, summary = {}, [pending] if is_pending else []
+            # A column can hold several events. The most severe one wins, since "." < "b" < "o" < "r" < "x".
+            columns[column] = max(columns[column], letter)
+        return "".join(columns)
+
+    def _pending_state(self, kind: str, numbers: list[int]) -> str:
+        """Return the phrase for a step that has not ended."""
         newest = self._events[numbers[-1]] if numbers else None
-        if is_pending and isinstance(newest, h.AttemptFailed) and newest.held:
-            summary = ["held"]
-        if kind == "checkpoint":
-            labels = {
-                str(n + 1): self._notation.value(
-                    self._events[n].value, "checkpoint", name, 40
-                ).strip("'\"")
-                for n in numbers[:LABELS_MAX]
-            }
-        elif numbers:
-            summary = self._summary(numbers) + (summary or [self._duration(numbers)])
-        return LaneView(
-            name, kind, place, first, last, "".join(columns), ", ".join(summary), labels
-        )
+        if isinstance(newest, h.AttemptFailed) and newest.held:
+            return "held"
+        return "in flight" if kind == "compute" else "waiting"
+
+    def _checkpoint_label(self, name: str, number: int) -> str:
+        """Return the value that event ``number`` gave a checkpoint, shortened and without quotes."""
+        text = self._notation.value(self._events[number].value, "checkpoint", name, _LABEL_WIDTH)
+        return text.strip("'\"")
 
     def _summary(self, numbers: list[int]) -> list[str]:
         """Return the phrases that summarize a lane, such as "3 done" or "2 attempts"."""
@@ -229,12 +264,13 @@ class Timeline:
             for n in numbers
             if self._marks[n] or isinstance(self._events[n], h.WaitResolved)
         )
-        # The step has ended several times, as in a loop. The empty mark counts the successes.
-        if marks[""] + marks["failed"] > 1:
-            done = f"{marks['']:,} done"
-            return [done, f"{marks['failed']:,} failed"] if marks["failed"] else [done]
+        successes, failures = marks[""], marks["failed"]
+        # The step has ended several times, as in a loop.
+        if successes + failures > 1:
+            done = f"{successes:,} done"
+            return [done, f"{failures:,} failed"] if failures else [done]
         attempts = getattr(self._events[numbers[-1]], "attempts", 1)
-        if marks["failed"]:
+        if failures:
             return ["failed"]
         return [f"{attempts:,} attempts"] if attempts > 1 else []
 
@@ -248,7 +284,8 @@ class Timeline:
         start = requested_at.get(self._events[numbers[0]].path, numbers[0])
         since, newest = self._times[max(0, start - 1)], self._events[numbers[-1]]
         until = self._pending_until.get(newest.path, 0)
-        if until - 1 > numbers[-1] and not isinstance(newest, h.WaitResolved):
+        waited_past_newest = until > numbers[-1] + 1
+        if waited_past_newest and not isinstance(newest, h.WaitResolved):
             return f"stopped after {duration_text(self._times[until - 1] - since)}"
         return duration_text(self._times[numbers[-1]] - since)
 
@@ -260,17 +297,26 @@ class Timeline:
         """
         total = len(self._events)
         first, last = min(first, total), min(last, total)
-        nearby = [
-            (since, until, at, path)
-            for since, until, at, path in self._pending
-            if since <= last and until > first
+        nearby = [span for span in self._pending if span.since <= last and span.until > first]
+        stops = [
+            self._stop(position, nearby, whole and position == first)
+            for position in range(first, last + 1)
         ]
-        stops = [self._stop(at, nearby, whole and at == first) for at in range(first, last + 1)]
-        failures = [*islice((at for at, mark in enumerate(self._marks, 1) if mark), COLUMNS)]
-        head = self._run_id, generation, total, self._workflow
+        marked = (position for position, mark in enumerate(self._marks, 1) if mark)
+        failures = [*islice(marked, COLUMNS)]
         parts = self._parts(last) if first == last else []
         return ReplayView(
-            *head, stops, self._lanes, self._reached, failures, self._problem, self._fault, parts
+            run=self._run_id,
+            generation=generation,
+            events=total,
+            workflow=self._workflow,
+            stops=stops,
+            lanes=self._lanes,
+            reached=self._reached,
+            failures=failures,
+            problem=self._problem,
+            fault=self._fault,
+            parts=parts,
         )
 
     def _parts(self, position: int) -> list[PartView]:
@@ -287,13 +333,13 @@ class Timeline:
             for at, event in parts[-PARTS_MAX:]
         ]
 
-    def _stop(
-        self, position: int, nearby: list[tuple[int, int, int, str]], whole: bool
-    ) -> StopView:
+    def _stop(self, position: int, nearby: list[_Span], whole: bool) -> StopView:
         """Return the state after ``position`` events. ``nearby`` holds the relevant entries of ``_pending``."""
         event, trace, branches = self._events[position - 1], self._trace, []
         if trace is not None and position <= len(trace.event_stops):
-            waits = [(at, path) for since, until, at, path in nearby if since <= position < until]
+            waits = [
+                _Wait(span.at, span.path) for span in nearby if span.since <= position < span.until
+            ]
             branches = self._branches(trace, position, waits, whole)
         # For each place: how often its step has succeeded, failed and been retried until this position.
         steps = {
@@ -301,46 +347,27 @@ class Timeline:
             for place, positions in self._outcome_positions.items()
             if any(counts := [bisect_right(each, position) for each in positions]) and place
         }
-        _kind, name, _place = self._step(event)
-        title, detail = _title_and_detail(event, name, self._notation)
-        at, mark = self._times[position - 1], self._marks[position - 1]
-        return StopView(position, at, title, detail[:1_000], mark, branches, steps)
+        title, detail = _title_and_detail(event, self._step(event).name, self._notation)
+        time, mark = self._times[position - 1], self._marks[position - 1]
+        return StopView(position, time, title, detail[:1_000], mark, branches, steps)
 
     def _branches(
-        self, trace: Trace, position: int, waits: list[tuple[int, str]], whole: bool
+        self, trace: Trace, position: int, waits: list[_Wait], whole: bool
     ) -> list[BranchView]:
-        """Return the main branch, followed by the other pending steps.
-
-        ``waits`` holds (statement, path) for each pending step. The other branches list only the variables that
-        differ from the main branch's.
-        """
-        main = _main_statement(trace, position)
+        """Return the main branch with all its variables, then the other branches with those that differ."""
         before = trace.stops[_main_statement(trace, position - 1)].variables
-        if position == self._reached.get("end"):
-            main = trace.stack(main)[-1]  # The last statement may have been in a helper.
-        # At the end of a failed run, also show the statement that raised the error.
-        if not waits and position == len(self._events) and trace.cause is not None:
-            waits = [(trace.stops[trace.cause].statement, "")]
-        main_wait = next((each for each in waits if each[0] == main), None)
-        others = (each for each in waits if each != main_wait)
-        waits = [main_wait or (main, ""), *others][:BRANCHES_MAX]
-        texts = trace.visit(
-            [at for at, _ in waits] if whole else (), lambda scope: _full_values(trace, scope.frame)
-        )
+        waits = self._with_main_first(trace, position, waits)[:BRANCHES_MAX]
+        to_visit = [wait.at for wait in waits] if whole else ()
+        full_values = trace.visit(to_visit, lambda scope: _full_values(trace, scope.frame))
         branches: list[BranchView] = []
         for at, path in waits:
-            stop, full = trace.stops[at], texts.get(at)
+            stop, full = trace.stops[at], full_values.get(at)
             # `full` is None unless `whole` is set, or an error if the values could not be read.
             visible, json = full if isinstance(full, tuple) else (stop.variables, {})
-            values = {
-                k: v for k, v in visible.items() if not branches or branches[0].values.get(k) != v
-            }
-            changed = (
-                []
-                if branches or position == 1
-                else [k for k, v in stop.variables.items() if before.get(k) != v]
-            )
-            waiting_for = " ".join(self._steps[path][:2]) if path else ""
+            is_main = not branches
+            values = dict(visible) if is_main else _differing(visible, branches[0].values)
+            changed = [*_differing(stop.variables, before)] if is_main and position != 1 else []
+            waiting_for = f"{self._steps[path].kind} {self._steps[path].name}" if path else ""
             place = self._source_location(trace, at)
             file, line = self._workflow.file, int(place.partition(":")[0] or 0)
             if self._places is not None:
@@ -350,13 +377,31 @@ class Timeline:
             )
         return branches
 
+    def _with_main_first(self, trace: Trace, position: int, waits: list[_Wait]) -> list[_Wait]:
+        """Return ``waits`` with the main branch in front. It is added if it waits for no step itself."""
+        main = _main_statement(trace, position)
+        if position == self._reached.get("end"):
+            # The run has completed. Its last statement may have been in a helper, so take the outermost caller.
+            main = trace.stack(main)[-1]
+        # At the end of a failed run, also show the statement that raised the error.
+        if not waits and position == len(self._events) and trace.cause is not None:
+            waits = [_Wait(trace.stops[trace.cause].statement, "")]
+        main_wait = next((each for each in waits if each.at == main), None)
+        others = (each for each in waits if each != main_wait)
+        return [main_wait or _Wait(main, ""), *others]
+
+
+def _differing(variables: Mapping[str, str], others: Mapping[str, str]) -> dict[str, str]:
+    """Return the ``variables`` that are missing from ``others``, or have another value there."""
+    return {name: text for name, text in variables.items() if others.get(name) != text}
+
 
 def _main_statement(trace: Trace, position: int) -> int:
     """Return the current statement of the main branch after ``position`` events."""
     at = trace.event_stops[position] if position < len(trace.event_stops) else len(trace.stops)
-    thread = trace.threads[0]
-    count = bisect_right(thread.since, at)
-    return thread.stops[count - 1] if count else 0
+    main = trace.threads[0]
+    count = bisect_right(main.since, at)
+    return main.stops[count - 1] if count else 0
 
 
 def _full_values(trace: Trace, scope: Any) -> tuple[dict[str, str], dict[str, str]]:

@@ -82,17 +82,17 @@ class Coverage:
             return None if rows else []
         kind, rest = kinds[0], kinds[1:]
         rows = _expand_unions(rows)
-        heads = {row[0].name for row in rows if isinstance(row[0], Constructor)}
+        heads = _heads(rows)
         constructors = self._constructors(kind)
         if constructors is not None and set(constructors) <= heads:
-            return self._missing_constructor(rows, constructors, rest)
+            return self._unmatched_in_fields(rows, constructors, rest)
         # The first column lacks some constructor. A value with that one can match only the rows that start with `WILD`.
-        example = self.find_unmatched([row[1:] for row in rows if isinstance(row[0], Wild)], rest)
+        example = self.find_unmatched(_wild_tails(rows), rest)
         if example is None:
             return None
         return [self._example(kind, constructors, heads), *example]
 
-    def _missing_constructor(
+    def _unmatched_in_fields(
         self,
         rows: Sequence[Row],
         constructors: dict[str, tuple[str, list[Type]]],
@@ -104,8 +104,9 @@ class Coverage:
             example = self.find_unmatched(inner, [*parts, *rest])
             if example is not None:
                 # The first patterns of the example are the constructor's fields. Fold them back into one column.
-                template = template.format(*example[: len(parts)]) if parts else template
-                return [template, *example[len(parts) :]]
+                fields, other_columns = example[: len(parts)], example[len(parts) :]
+                pattern = template.format(*fields) if parts else template
+                return [pattern, *other_columns]
         return None
 
     def is_useful(self, rows: Sequence[Row], new: Row, kinds: Sequence[Type]) -> bool:
@@ -126,18 +127,20 @@ class Coverage:
         kind, rest = kinds[0], kinds[1:]
         constructors = self._constructors(kind)
         if isinstance(head, Constructor):
-            # The types of the constructor's fields. A literal, such as 7, is a constructor without fields.
-            parts = constructors[head.name][1] if constructors and head.name in constructors else []
+            # A literal, such as 7, is a constructor that its type does not list, and it has no fields.
+            parts: list[Type] = []
+            if constructors and head.name in constructors:
+                _, parts = constructors[head.name]
             return self._is_useful_for(rows, new, head.name, parts, rest)
         # `new` starts with `WILD`. If the rows name every constructor, it must be useful for one of those. Otherwise it
         # competes only with the rows that start with `WILD` too.
-        heads = {row[0].name for row in rows if isinstance(row[0], Constructor)}
+        heads = _heads(rows)
         if constructors is not None and set(constructors) <= heads:
             return any(
                 self._is_useful_for(rows, new, name, parts, rest)
                 for name, (_, parts) in constructors.items()
             )
-        return self.is_useful([row[1:] for row in rows if isinstance(row[0], Wild)], new[1:], rest)
+        return self.is_useful(_wild_tails(rows), new[1:], rest)
 
     def _is_useful_for(
         self, rows: Sequence[Row], new: Row, name: str, parts: list[Type], rest: Sequence[Type]
@@ -212,11 +215,21 @@ def _expand_unions(rows: Sequence[Row]) -> list[Row]:
     return expanded
 
 
-def _specialize(row: Row, name: str, parts: int) -> list[Row]:
+def _heads(rows: Sequence[Row]) -> set[str]:
+    """Return the names of the constructors in the first column."""
+    return {row[0].name for row in rows if isinstance(row[0], Constructor)}
+
+
+def _wild_tails(rows: Sequence[Row]) -> list[Row]:
+    """Return the rows that start with `WILD`, without that column. Maranget calls this the default matrix."""
+    return [row[1:] for row in rows if isinstance(row[0], Wild)]
+
+
+def _specialize(row: Row, name: str, field_count: int) -> list[Row]:
     """Specialize a row for the constructor ``name``. Returns a list of that row, or [] if it cannot match."""
     head = row[0]
     if isinstance(head, Wild):
-        return [(*[WILD] * parts, *row[1:])]
+        return [(*[WILD] * field_count, *row[1:])]
     if isinstance(head, Constructor) and head.name == name:
         return [(*head.parts, *row[1:])]
     return []

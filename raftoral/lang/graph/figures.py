@@ -101,9 +101,9 @@ def _stack(figures: list[Figure], *, ends: bool) -> Figure:
     height = sum(figure.height for figure in figures) + GAP * (len(figures) - 1)
 
     def paint(canvas: Canvas, x: float, y: float) -> None:
-        then = [*(figure.place for figure in figures[1:]), canvas.then]
+        next_places = [*(figure.place for figure in figures[1:]), canvas.then]
         for number, figure in enumerate(figures):
-            canvas.needs, canvas.then = figure.place, then[number]
+            canvas.needs, canvas.then = figure.place, next_places[number]
             if number and not figures[number - 1].ends:
                 _edge_to(canvas, figure)([(x + axis, y - GAP), (x + axis, y)])
             # No path leads here, but a `finally` runs all the same. It gets a dotted line.
@@ -242,6 +242,30 @@ def _main_branch(branches: list[Branch]) -> Branch:
     return (with_steps or continuing or branches)[0]
 
 
+def _side_axes(
+    sides: list[Figure], labels: list[str], next_left: float, edge_start: float
+) -> tuple[list[float], float]:
+    """Return the x of each side branch's axis, and the width of the whole choice.
+
+    One horizontal edge leaves the head's right tip, and turns down into each branch::
+
+        <head>---label---+---label---+
+           |             |           |
+          main         side        side
+
+    A branch must start at or after ``next_left``, to clear the previous one. Its axis must also be far enough from
+    ``edge_start``, the tip or the previous turn, for its label to fit.
+    """
+    centres: list[float] = []
+    for side, label in zip(sides, labels, strict=True):
+        label_width = len(label) * SMALL_CHAR_WIDTH + 22
+        centre = max(next_left + side.axis, edge_start + label_width)
+        centres.append(centre)
+        edge_start = centre
+        next_left = max(centre + side.width - side.axis + SIDE_GAP, centre + 12)
+    return centres, max(next_left - SIDE_GAP, edge_start + 4)
+
+
 def _choice(choice: Choice) -> Figure:
     """Return a diamond with the main branch straight below it, and the other branches to its right."""
     head = _tag(_diamond(choice), choice.place, "step" if choice.waits else "test")
@@ -259,25 +283,23 @@ def _choice(choice: Choice) -> Figure:
         head.width - head.axis, main.width - main.axis, len(straight.label) * SMALL_CHAR_WIDTH + 10
     )
     labels = [truncate(branch.label, 30) for branch in aside]
-    # Place each branch to the right of the previous ones, and of the label on its edge.
-    next_left, edge_start = axis + inside + SIDE_GAP, axis + head.width - head.axis
-    centres: list[float] = []
-    for side, label in zip(sides, labels, strict=True):
-        label_width = len(label) * SMALL_CHAR_WIDTH + 22
-        centres.append(max(next_left + side.axis, edge_start + label_width))
-        edge_start = centres[-1]
-        next_left = max(edge_start + side.width - side.axis + SIDE_GAP, edge_start + 12)
-    width = max(next_left - SIDE_GAP, edge_start + 4)
+    centres, width = _side_axes(
+        sides, labels, axis + inside + SIDE_GAP, axis + head.width - head.axis
+    )
     tallest = max([main.height, *(side.height for side in sides)])
     ends = all(always_exits(branch.flow) for branch in branches)
     height = head.height + drop + tallest + (0 if ends else 16)
 
     def paint(canvas: Canvas, x: float, y: float) -> None:
+        not_taken = (f"-{branch.place}" for branch in branches if branch.place)
+        empty_place = " ".join([choice.place, canvas.then, *not_taken])
+        paint_main(canvas, x, y, straight.place or empty_place)
+        paint_sides(canvas, x, y, empty_place)
+
+    def paint_main(canvas: Canvas, x: float, y: float, place: str) -> None:
+        """Draw the head and the main branch, whose place is ``place``."""
         middle = x + axis
-        # An empty branch was taken if no other branch was, and the run continued.
-        others = (f"-{branch.place}" for branch in branches if branch.place)
-        empty = " ".join([choice.place, canvas.then, *others])
-        canvas.needs = straight.place or empty
+        canvas.needs = place
         head.paint(canvas, middle - head.axis, y)
         top = y + head.height
         under = top + drop + main.height
@@ -288,23 +310,28 @@ def _choice(choice: Choice) -> Figure:
         canvas.text(middle + 6, top + 13, truncate(straight.label, 30), "label")
         main.paint(canvas, middle - main.axis, top + drop)
         if not always_exits(straight.flow):
-            canvas.leaves(straight.place or empty)
+            canvas.leaves(place)
             canvas.line([(middle, under), (middle, y + height)])
-        tip = middle + head.width - head.axis
+
+    def paint_sides(canvas: Canvas, x: float, y: float, empty_place: str) -> None:
+        """Draw the other branches, and lead those that continue back to the axis."""
+        middle, top = x + axis, y + head.height
+        tip_y, rejoin_y = y + head.height / 2, y + height - 8
+        tip = (middle + head.width - head.axis, tip_y)
         for branch, side, offset, label in zip(aside, sides, centres, labels, strict=True):
-            centre, canvas.needs = x + offset, branch.place or empty
-            start, from_ = y + head.height / 2, (tip, y + head.height / 2)
-            canvas.text(centre - 9, start - 6, label, "label right")
+            centre, place = x + offset, branch.place or empty_place
+            turn = (centre, tip_y)
+            canvas.needs = place
+            canvas.text(centre - 9, tip_y - 6, label, "label right")
             if side.height:
-                _edge_to(canvas, side)([from_, (centre, start), (centre, top + drop)])
+                _edge_to(canvas, side)([tip, turn, (centre, top + drop)])
                 side.paint(canvas, centre - side.axis, top + drop)
             if not always_exits(branch.flow):
-                canvas.leaves(branch.place or empty)
-                bottom = top + drop + side.height
-                points = [(centre, bottom), (centre, y + height - 8), (middle, y + height - 8)]
-                canvas.line(points if side.height else [from_, (centre, start), *points[1:]])
+                canvas.leaves(place)
+                start = [(centre, top + drop + side.height)] if side.height else [tip, turn]
+                canvas.line([*start, (centre, rejoin_y), (middle, rejoin_y)])
         if not ends and any(not always_exits(branch.flow) for branch in aside):
-            canvas.dot(middle, y + height - 8)
+            canvas.dot(middle, rejoin_y)
 
     return Figure(width, height, axis, ends, paint)
 
@@ -315,7 +342,8 @@ def _add_frame(inner: Figure, title: str, style: str, place: str, *, back: bool 
     text = truncate(title, 64)
     left = 30 if back else 18
     width = max(inner.width + left + 18, len(text) * SMALL_CHAR_WIDTH + 40)
-    shift = max(left, (width - inner.width) / 2 if inner.width + left + 18 < width else left)
+    is_title_wider = inner.width + left + 18 < width
+    shift = max(left, (width - inner.width) / 2) if is_title_wider else left
     head, tail = 40.0, 22.0 if back else 18.0
     height = head + inner.height + tail
 
@@ -394,7 +422,8 @@ def _lanes(lanes: Lanes) -> Figure:
 
 def _lane(branch: Branch, around: str) -> Figure:
     """Return one lane: its label above its steps. ``around`` is the place of the enclosing statement."""
-    kind = "step arm" if branch.label.startswith(("on ", "after ")) else "test"
+    is_wait = branch.label.startswith(("on ", "after "))
+    kind = "step arm" if is_wait else "test"
     figures = [
         _tag(_head(branch.label, "lane"), around, kind),
         *(_figure(node) for node in branch.flow),
