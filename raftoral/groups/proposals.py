@@ -10,6 +10,9 @@ became of it, even if that leader is deposed a moment later::
 A member needs no APPLIED, since it applies index 50 itself. An entry is identified by (index, term): if index 50
 commits in term 3, its result is the proposal's. If another term commits there, the proposal never will.
 
+`Waiters` has the proposals that wait for an index of the local log. `Forwarded` is node 2's side of the exchange above.
+`request_of`, `proposed_frame` and `RemoteResults` are the leader's side. A *frame* is one message between two nodes.
+
 Invariants:
 
 - Every proposal has exactly one outcome: the state machine's result, an error that guarantees that it is in no log
@@ -48,11 +51,11 @@ COMMAND_BYTES_MAX: Final = 512 * 1024
 """The largest command in one entry. It fits in one frame with its timestamp, its format and the enclosing message."""
 
 _FRAME_PAYLOAD: Final = 512 * 1024
-"""The most bytes of commands or results that share one *frame*, a message between two nodes."""
+"""The most bytes of commands or results that share one frame."""
 _DROPPED: Final = b""
 """Sent instead of a result if the entry will never commit."""
 _UNKNOWN: Final = b"\xc0"
-"""Sent instead of a result that the sender will never learn, or that does not fit in a frame."""
+"""Sent instead of a result that the leader does not know, or that does not fit in a frame."""
 
 
 class Waiter(Protocol):
@@ -125,6 +128,8 @@ class Waiters:
         An earlier waiter for the same index fails with `ProposalUnknown`, because its entry may still be in
         another node's log.
         """
+        # Suppose that this node appended an entry at index 50 in term 3, and now waits for another at index 50 in term
+        # 4. A third node may still have the first entry, win an election and commit it. So its outcome is unknown.
         former = self._by_index.get(index)
         if former is not None:
             _, former_waiter = former
@@ -164,7 +169,7 @@ class Waiters:
         overdue = [
             index
             for index, (_, waiter) in self._by_index.items()
-            # The other waiters stand for proposals of peers, which keep their own deadlines.
+            # A waiter that is no `Proposal` stands for a peer's proposal, and that peer watches the deadline itself.
             if type(waiter) is Proposal and waiter.deadline <= now
         ]
         for index in overdue:
@@ -179,6 +184,7 @@ class Waiters:
 class _Wants(IntEnum):
     """What the sender of a PROPOSE frame needs once its entries have committed."""
 
+    # The leader's default is to tell all followers at once when the commit index advances.
     ANNOUNCEMENT = 0
     """All members are sent the new commit index."""
     RESULTS = 1
@@ -223,6 +229,7 @@ class Forwarded:
         for batch in _batches(proposals):
             first = self._last_id + 1
             self._last_id += len(batch)
+            # `wants_result` is set by a node that is no member of the group, and so will not apply the entries itself.
             if wants_result:
                 wants = _Wants.RESULTS
             elif all(proposal.quiet for proposal in batch):
@@ -243,12 +250,14 @@ class Forwarded:
 
     def on_proposed(self, sender: NodeId, frame: Frame, *, is_member: bool) -> list[Appended]:
         """Process a PROPOSED frame, and return the proposals that must now wait for the local log."""
-        # The leader has appended `accepted` proposals, from the id `first` and the log position (index, term) on. It
-        # has rejected the next `refused` ones, with the error that `code`, `leader` and `reason` describe.
+        # For example, with first=7, accepted=2, refused=1 and index=50, the leader has appended proposals 7 and 8 at
+        # indexes 50 and 51, in `term`. It has rejected proposal 9, with the error that `code`, `leader` and `reason`
+        # describe.
         first, accepted, refused, index, term, code, leader, reason = fields_of(
             frame, int, int, int, int, int, str, int, str
         )
-        # The counts bound the loops below, so a peer must not be able to make them huge.
+        # The counts bound the loops below, so a peer must not be able to make them huge. This node has sent only
+        # `_last_id` proposals in all.
         if accepted < 0 or refused < 0 or accepted + refused > self._last_id:
             raise PeerError("the peer responded to more proposals than it was sent")
         appended = []
@@ -258,11 +267,14 @@ class Forwarded:
             # The proposal has an outcome already, such as a timeout, or it was sent to another node.
             if sent is None or sent.node != sender:
                 continue
+            # A member waits for its own log from here on. A non-member that has asked for the result stays in `_sent`,
+            # until the APPLIED frame comes.
             if is_member:
                 del self._sent[number]
                 appended.append(Appended(sent.proposal, Index(index + offset), Term(term)))
             elif not sent.wants_result:
-                # This node has left the group since, so it receives neither the entry nor the result.
+                # This node was a member when it sent the proposal, and so asked for no result. It has left the group
+                # since, so it will not receive the entry either.
                 del self._sent[number]
                 sent.proposal.fail(unknown_after_removal())
         for number in range(first + accepted, first + accepted + refused):
@@ -374,6 +386,7 @@ def proposed_frame(
     error: RaftoralError | None,
 ) -> Frame:
     """Build a PROPOSED frame: the first ``accepted`` proposals were appended, the rest rejected with ``error``."""
+    # A `leader` of 0 means that the error names no other leader to try.
     code, leader, reason = "", 0, ""
     if error is not None:
         code, reason = error.code, str(error)
@@ -406,6 +419,7 @@ class RemoteResults:
             body: list[Any] = []
             size = 0
             for number, result in results:
+                # Start another frame if this result does not fit. Every frame gets at least one.
                 if body and size + len(result) > _FRAME_PAYLOAD:
                     yield origin, frame_of(Kind.APPLIED, *body)
                     body, size = [], 0

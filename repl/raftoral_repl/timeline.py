@@ -5,9 +5,12 @@ The timeline has one *stop* (the displayed state) after each event, and one *lan
 
 If the code is unavailable, the view still has events and lanes, but no source locations or variables.
 
-The trace has its own stops, one for each statement; ``at`` is an index into those. A *checkpoint* is a replicated
-variable of the workflow, which the event `CellSet` sets. A *part* is an intermediate result that an activity has saved
-with `remember`. A *held* step has failed, and waits for an operator's *verdict*.
+Three kinds of numbers occur. An event's ``number`` is its index in the history. A ``position`` counts events, so
+event 0 leads to position 1. And ``at`` is an index into ``trace.stops``, which are finer than the timeline's stops:
+they include one for each executed statement. A step's ``path`` is its name within the run, such as ``pages[7]/fetch``.
+
+A *checkpoint* is a replicated variable of the workflow, which the event `CellSet` sets. A *part* is an intermediate
+result that an activity has saved with `remember`. A *held* step has failed, and waits for an operator's *verdict*.
 """
 
 from __future__ import annotations
@@ -104,17 +107,19 @@ class Timeline:
         places: Places | None = None,
     ) -> None:
         """``code`` is a message if the code is unavailable. ``places`` are those of a Python diagram."""
+        # The console draws a diagram of the workflow. For Python code, this maps (place of the enclosing call, file,
+        # line) to a statement's place in it.
         self._places = places
         self._workflow, self._run_id, self._times = workflow, run_id, times
         self._notation = PYTHON if isinstance(code, str) else code.notation
-        # The lines of the workflow's own source.
+        # The line numbers of the workflow's own source. The diagram has no places for the other lines of its file.
         self._lines = range(
             workflow.first_line, workflow.first_line + workflow.source.count("\n") + 1
         )
         self._events: list[Any] = [*map(h.decode, history)]
         self._marks = [*map(_event_mark, self._events)]
         self._trace, self._fault, self._problem = self._build_trace(code, history)
-        # See `_index`.
+        # The first position at which the code reached each place. `_index` fills it.
         self._reached: dict[str, int] = {}
         # Without a trace, only the events tell which steps are activities. `_index` replaces these entries.
         self._steps = {
@@ -133,6 +138,7 @@ class Timeline:
 
     def _build_trace(self, code: Code | str, history: list[bytes]) -> tuple[Trace | None, str, str]:
         """Return the trace and, if it is missing or incomplete, the kind and description of the problem."""
+        # Without the keys, the run's values have been replaced by the placeholder `ENCRYPTED`.
         if self._events[0].input == [ENCRYPTED]:
             return None, "encrypted", "The run is encrypted, and this node does not have its keys"
         if isinstance(code, str):
@@ -149,7 +155,7 @@ class Timeline:
         """Fill ``_steps``, ``_pending`` and ``_reached`` from the trace.
 
         ``_reached`` maps each source location to the first position at which the code reached it. A trailing "!"
-        denotes an error raised there.
+        denotes an error raised there, and the key "end" the completion of the run.
         """
         for at, stop in enumerate(trace.stops):
             if stop.kind in ("statement", "raise"):
@@ -166,6 +172,7 @@ class Timeline:
             # A step of a live run that is still pending lasts beyond the last position.
             end = len(self._events) if has_ended else len(self._events) + 1
             until = trace.finished_at.get(path, end)
+            # `at` is -1 if no statement is known to have requested the step. Waits for updates are left out too.
             if at >= 0 and kind != "update":
                 self._pending.append(_Span(trace.requested_at[path], until, at, path))
 
@@ -202,13 +209,15 @@ class Timeline:
                 step, mark = self._step(event), self._marks[number]
                 numbers[step].append(number)
                 is_outcome = mark or isinstance(event, h.WaitResolved)
-                # A compensation has the place of the step that it undoes, and must not count for that step.
+                # A step under `undo/` is a compensation, such as the refund for a charge. It has the place of the step
+                # that it undoes, and must not count for that step.
                 if is_outcome and not event.path.startswith("undo/"):
                     outcome = _OUTCOME_MARKS.index(mark)
                     self._outcome_positions[step.place][outcome].append(number + 1)
         pending = {
             self._steps[span.path] for span in self._pending if span.until > len(self._events)
         }
+        # The steps in the order of their first events, followed by the pending ones that have no event yet.
         steps = dict.fromkeys([*numbers, *sorted(pending)])
         for step in sorted(steps, key=lambda each: each.kind != "checkpoint"):
             yield self._lane(*step, numbers[step], is_pending=step in pending)
@@ -281,6 +290,7 @@ class Timeline:
         run stopped waiting for it counts.
         """
         requested_at = self._trace.requested_at if self._trace else {}
+        # `start` is a position, so the time of the request is that of the event before it.
         start = requested_at.get(self._events[numbers[0]].path, numbers[0])
         since, newest = self._times[max(0, start - 1)], self._events[numbers[-1]]
         until = self._pending_until.get(newest.path, 0)
@@ -336,12 +346,14 @@ class Timeline:
     def _stop(self, position: int, nearby: list[_Span], whole: bool) -> StopView:
         """Return the state after ``position`` events. ``nearby`` holds the relevant entries of ``_pending``."""
         event, trace, branches = self._events[position - 1], self._trace, []
+        # A replay that has diverged has no stops for the later events.
         if trace is not None and position <= len(trace.event_stops):
             waits = [
                 _Wait(span.at, span.path) for span in nearby if span.since <= position < span.until
             ]
             branches = self._branches(trace, position, waits, whole)
-        # For each place: how often its step has succeeded, failed and been retried until this position.
+        # For each place: how often its step has succeeded, failed and been retried until this position. The positions
+        # are sorted, so `bisect_right` counts them. Steps without a place, or with no outcome yet, are left out.
         steps = {
             place: counts
             for place, positions in self._outcome_positions.items()
@@ -369,6 +381,8 @@ class Timeline:
             changed = [*_differing(stop.variables, before)] if is_main and position != 1 else []
             waiting_for = f"{self._steps[path].kind} {self._steps[path].name}" if path else ""
             place = self._source_location(trace, at)
+            # In `.rwf` code the place begins with the line. In Python it may be that of a helper's call, so the stop's
+            # own file and line are used.
             file, line = self._workflow.file, int(place.partition(":")[0] or 0)
             if self._places is not None:
                 file, line = file_label(stop.file, trace.code.file), stop.line
@@ -398,8 +412,10 @@ def _differing(variables: Mapping[str, str], others: Mapping[str, str]) -> dict[
 
 def _main_statement(trace: Trace, position: int) -> int:
     """Return the current statement of the main branch after ``position`` events."""
+    # The code runs on until it needs the next event, so look at that event's stop, or at the end of the trace.
     at = trace.event_stops[position] if position < len(trace.event_stops) else len(trace.stops)
     main = trace.threads[0]
+    # From the stop `since[n]` on, the branch stands at the statement `stops[n]`.
     count = bisect_right(main.since, at)
     return main.stops[count - 1] if count else 0
 
@@ -421,6 +437,7 @@ def _event_mark(event: h.Event) -> str:
     # An activity that stops to ask a question is stored as failed, but it only waits for the answer.
     if isinstance(event, h.ActivityEnded) and is_wait(event.value):
         return ""
+    # The end of a step has the field `ok`, and the end of the run has `status`.
     has_failed = not getattr(event, "ok", True) or getattr(event, "status", "") == "failed"
     return "failed" if has_failed else ""
 

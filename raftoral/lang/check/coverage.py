@@ -11,6 +11,13 @@ constructor with a space for each field (`Constructor`), or a union (a tuple). S
 A *row* has one space for each column, and ``kinds`` holds the type of each column. At first there is one row for each
 case, and one column. *Specializing* a row for a constructor replaces its first column with that constructor's fields.
 For "some", the row ``(some(true),)`` becomes ``(true,)``, and the row ``(none,)`` is dropped.
+
+`Coverage.find_unmatched` finds a missing case, and `Coverage.is_useful` tells whether a case can be reached. Both look
+at the first column and recurse, until no column is left. For the rows `true` and `none`, the first goes like this:
+
+    (some(true),) (none,)    both constructors occur, so specialize for each; "none" is covered
+    (true,)                  this remains for "some"; it lacks `false`, and no row starts with `WILD`
+    result                   ``some(false)``, which is shown as `false`
 """
 
 from __future__ import annotations
@@ -77,16 +84,19 @@ class Coverage:
     def find_unmatched(self, rows: Sequence[Row], kinds: Sequence[Type]) -> list[str] | None:
         """Return an example that no row matches, as one pattern per column, or None if the rows are exhaustive."""
         self._spend_steps(len(rows))
-        # With no column left, any remaining row matches.
+        # With no column left, any remaining row matches. If none remains, a value is unmatched. Its example starts as
+        # an empty list, and the callers add their columns on the way back.
         if not kinds:
             return None if rows else []
         kind, rest = kinds[0], kinds[1:]
         rows = _expand_unions(rows)
         heads = _heads(rows)
         constructors = self._constructors(kind)
+        # Every constructor occurs in the first column, so a gap can only be in its fields or in a later column.
         if constructors is not None and set(constructors) <= heads:
             return self._unmatched_in_fields(rows, constructors, rest)
-        # The first column lacks some constructor. A value with that one can match only the rows that start with `WILD`.
+        # The first column lacks some constructor, or its type has too many values to list. A value that it does not
+        # name can match only the rows that start with `WILD`. So those must cover the other columns by themselves.
         example = self.find_unmatched(_wild_tails(rows), rest)
         if example is None:
             return None
@@ -103,7 +113,8 @@ class Coverage:
             inner = [each for row in rows for each in _specialize(row, name, len(parts))]
             example = self.find_unmatched(inner, [*parts, *rest])
             if example is not None:
-                # The first patterns of the example are the constructor's fields. Fold them back into one column.
+                # Specializing has spread the fields over several columns. Fold them back into one: for the constructor
+                # `Paid`, the example ["_", "false"] becomes ["Status.Paid(amount: _)", "false"].
                 fields, other_columns = example[: len(parts)], example[len(parts) :]
                 pattern = template.format(*fields) if parts else template
                 return [pattern, *other_columns]
@@ -112,10 +123,12 @@ class Coverage:
     def is_useful(self, rows: Sequence[Row], new: Row, kinds: Sequence[Type]) -> bool:
         """Return whether the row ``new`` matches a value that none of ``rows`` matches."""
         self._spend_steps(len(rows))
+        # With no column left, any remaining row matches the same values as `new`.
         if not kinds:
             return not rows
         head = new[0]
-        # A union is useful if one of its alternatives is.
+        # A union is useful if one of its alternatives matches a value that the rows and its earlier alternatives do
+        # not.
         if isinstance(head, tuple):
             seen = list(rows)
             for option in head:
@@ -132,8 +145,8 @@ class Coverage:
             if constructors and head.name in constructors:
                 _, parts = constructors[head.name]
             return self._is_useful_for(rows, new, head.name, parts, rest)
-        # `new` starts with `WILD`. If the rows name every constructor, it must be useful for one of those. Otherwise it
-        # competes only with the rows that start with `WILD` too.
+        # `new` starts with `WILD`. If the rows name every constructor, it is useful only if it is so for one of those.
+        # Otherwise take a value that no row names: of the rows, only those that start with `WILD` can match it.
         heads = _heads(rows)
         if constructors is not None and set(constructors) <= heads:
             return any(
@@ -159,6 +172,7 @@ class Coverage:
     def _list_constructors(self, kind: Type) -> Constructors:
         match kind:
             case OptionalType(item):
+                # A pattern has no word for "some", so its template shows only the field.
                 return {"none": ("none", []), "some": ("{}", [item])}
             case EnumType(name):
                 cases = self._known.enums[name].cases
@@ -185,6 +199,7 @@ class Coverage:
 
     def _example(self, kind: Type, constructors: Constructors, heads: set[str]) -> str:
         """Return a pattern for a constructor that is not in ``heads``, or ``_`` if there is none to name."""
+        # An int has no constructors to name. And if no row names any, all are missing, which `_` says best.
         if constructors is None or not heads:
             return "_"
         name = next(candidate for candidate in constructors if candidate not in heads)
@@ -198,13 +213,14 @@ class Coverage:
 
 
 def _template(name: str, fields: Mapping[str, object]) -> str:
-    """Return a format string with a placeholder for each field."""
+    """Return a format string with a placeholder for each field, such as ``Status.Paid(amount: {})``."""
     return f"{name}({', '.join(f'{field}: {{}}' for field in fields)})" if fields else name
 
 
 def _expand_unions(rows: Sequence[Row]) -> list[Row]:
     """Expand each row that starts with a union into one row per alternative."""
     expanded: list[Row] = []
+    # A stack, since an alternative may be a union again. It is filled in reverse, so that the rows keep their order.
     todo = list(reversed(rows))
     while todo:
         row = todo.pop()

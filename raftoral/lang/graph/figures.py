@@ -11,6 +11,9 @@ one branch of a `parallel` or `race`.
 A web page highlights the path that a run has taken. For that, each shape and line gets a *place*, a condition on the
 run: "12:3 -14:5" holds if the run has reached the statement at line 12, column 3, but not that at 14:5. While painting,
 ``canvas.needs`` is the place of the lines being drawn, and ``canvas.then`` the place of the next figure.
+``canvas.leaves(place)`` sets ``needs`` to both ``place`` and ``then``, for a line that leads out of a branch.
+
+Strings such as "small undo" are CSS classes. A *kicker* is the keyword in a box, and "back" makes a line dotted.
 """
 
 from __future__ import annotations
@@ -101,12 +104,14 @@ def _stack(figures: list[Figure], *, ends: bool) -> Figure:
     height = sum(figure.height for figure in figures) + GAP * (len(figures) - 1)
 
     def paint(canvas: Canvas, x: float, y: float) -> None:
+        # What follows each figure: the next one, and after the last whatever follows the whole stack.
         next_places = [*(figure.place for figure in figures[1:]), canvas.then]
         for number, figure in enumerate(figures):
             canvas.needs, canvas.then = figure.place, next_places[number]
             if number and not figures[number - 1].ends:
                 _edge_to(canvas, figure)([(x + axis, y - GAP), (x + axis, y)])
-            # No path leads here, but a `finally` runs all the same. It gets a dotted line.
+            # The previous figure has no exit, as when a `try` always returns. Its `finally` runs all the same, and gets
+            # a dotted line.
             elif figure.always:
                 canvas.line([(x + axis, y - GAP), (x + axis, y)], "back")
             figure.paint(canvas, x + axis - figure.axis, y)
@@ -159,6 +164,7 @@ def _step(step: Step) -> Figure:
     keyword = "" if plain else step.kind
     indent = len(keyword) * SMALL_CHAR_WIDTH + 10 if keyword else 0
     text = wrap(step.text)
+    # The clauses, such as a timeout, are in smaller type. So is the step that would undo this one.
     small = [line for row in step.clauses for line in wrap(row, LINE_CHARS_MAX + 6)]
     undo = f"compensated by {step.undo}" if step.undo else ""
     small += [undo] if undo else []
@@ -274,7 +280,7 @@ def _choice(choice: Choice) -> Figure:
     aside = [branch for branch in branches if branch is not straight]
     main = sequence(straight.flow)
     sides = [sequence(branch.flow) for branch in aside]
-    # The distance from the head down to the branches.
+    # The distance from the head down to the branches. An empty main branch needs no room for an arrow.
     drop = GAP + 8 if main.height else 14
 
     axis = max(head.axis, main.axis)
@@ -288,9 +294,12 @@ def _choice(choice: Choice) -> Figure:
     )
     tallest = max([main.height, *(side.height for side in sides)])
     ends = all(always_exits(branch.flow) for branch in branches)
+    # If any branch continues, 16 more pixels make room for the lines that rejoin the axis.
     height = head.height + drop + tallest + (0 if ends else 16)
 
     def paint(canvas: Canvas, x: float, y: float) -> None:
+        # An empty branch, such as a missing `else`, has no statement that a run could reach. The run has taken it if it
+        # reached the choice and what follows the choice, but none of the other branches.
         not_taken = (f"-{branch.place}" for branch in branches if branch.place)
         empty_place = " ".join([choice.place, canvas.then, *not_taken])
         paint_main(canvas, x, y, straight.place or empty_place)
@@ -328,6 +337,7 @@ def _choice(choice: Choice) -> Figure:
                 side.paint(canvas, centre - side.axis, top + drop)
             if not always_exits(branch.flow):
                 canvas.leaves(place)
+                # The line back starts below the branch. An empty branch is only a line, which starts at the head's tip.
                 start = [(centre, top + drop + side.height)] if side.height else [tip, turn]
                 canvas.line([*start, (centre, rejoin_y), (middle, rejoin_y)])
         if not ends and any(not always_exits(branch.flow) for branch in aside):
@@ -340,8 +350,10 @@ def _choice(choice: Choice) -> Figure:
 def _add_frame(inner: Figure, title: str, style: str, place: str, *, back: bool = False) -> Figure:
     """Put a figure in a titled frame. ``back`` adds the edge that loops back to its top."""
     text = truncate(title, 64)
+    # The edge that loops back runs up the left side, and needs a wider margin there.
     left = 30 if back else 18
     width = max(inner.width + left + 18, len(text) * SMALL_CHAR_WIDTH + 40)
+    # If the title makes the frame wider than its content needs, the content is centred.
     is_title_wider = inner.width + left + 18 < width
     shift = max(left, (width - inner.width) / 2) if is_title_wider else left
     head, tail = 40.0, 22.0 if back else 18.0
@@ -357,16 +369,19 @@ def _add_frame(inner: Figure, title: str, style: str, place: str, *, back: bool 
             points = [(middle, bottom), (middle, bottom + 11), (x + 13, bottom + 11)]
             canvas.arrow([*points, (x + 13, y + 28), (middle, y + 28)], "back")
 
+    # A frame that loops back is left at the bottom once the loop is over.
     ends = inner.ends and not back
     return Figure(width, height, shift + inner.axis, ends, paint, framed=True)
 
 
 def _frame(frame: Frame) -> Figure:
+    """Return a block, such as a loop, in a titled frame. An empty block shows the word `nothing`."""
     inner = sequence(frame.flow)
     if not frame.flow:
         inner = _step(Step("let", "nothing"))
     loop = frame.kind == "loop"
-    place = "" if frame.kind == "finally" else frame.place  # That is the place of its `try`.
+    # A `finally` has the place of its `try`, which has its own frame.
+    place = "" if frame.kind == "finally" else frame.place
     figure = _add_frame(inner, frame.text, frame.kind, place, back=loop and not inner.ends)
     # The run may go on below these even if the body exits: a loop may have no iteration, and a `return` in a Python
     # helper only ends that helper. A "fan" is a parallel `for`.
@@ -410,8 +425,8 @@ def _lanes(lanes: Lanes) -> Figure:
             column.paint(canvas, left, top)
             if has_give or not column.ends:
                 canvas.leaves(column.place)
-                # A `give` ends the lane with a value, from any position. If the lane has no other exit, the arrow
-                # starts at its frame.
+                # The statement `give` ends a lane with a value, and so leads to the lower bar from anywhere in the
+                # lane. If the lane has no exit at the bottom, the arrow therefore starts at its frame.
                 start = top + (tall if column.ends else column.height - 10)
                 canvas.arrow([(middle, start), (middle, top + tall + pad)])
             left += column.width + 14
@@ -422,6 +437,7 @@ def _lanes(lanes: Lanes) -> Figure:
 
 def _lane(branch: Branch, around: str) -> Figure:
     """Return one lane: its label above its steps. ``around`` is the place of the enclosing statement."""
+    # A lane such as `on approve` or `after 1h` begins with a wait, so its label is tagged as a step.
     is_wait = branch.label.startswith(("on ", "after "))
     kind = "step arm" if is_wait else "test"
     figures = [
@@ -454,6 +470,7 @@ def _guard(guard: Guard) -> Figure:
     for handler in catches:
         lefts.append(next_left)
         next_left += handler.width + SIDE_GAP
+    # The handlers start this far below the top, under the error edges that lead to them.
     drop = 44.0
     ends = body.ends and all(handler.ends for handler in catches)
     tallest = max([body.height, *(drop + handler.height for handler in catches)])
