@@ -115,9 +115,9 @@ def test_alerts_select_series_that_exist():
     with BlockingNode(data=":memory:", listen="127.0.0.1:0", groups=1) as node:
         families = re.findall(r"^# TYPE (\w+) (\w+)", node.metrics(), re.MULTILINE)
     series = {name + "_bucket" * (kind == "histogram") for name, kind in families}
-    page = (DEPLOY.parent / "docs/operate/monitoring.md").read_text()
-    table = page.partition("| alert on |")[2].partition("\n\n")[0]
-    for alerts in (table, (DEPLOY / "chart/alerts.yaml").read_text()):
+    pages = (DEPLOY.parent / f"docs/{each}/monitoring.md" for each in ("operate", "reference"))
+    tables = [each.read_text().partition("| alert on |")[2].partition("\n\n")[0] for each in pages]
+    for alerts in (*tables, (DEPLOY / "chart/alerts.yaml").read_text()):
         assert set() < {*re.findall(r"raftoral_\w+", alerts)} <= series
 
 
