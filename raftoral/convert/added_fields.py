@@ -56,6 +56,7 @@ def earlier_forms(stored: Any) -> Iterator[Value]:
         return
     size = len(pack(normalize(stored, 0), floats=True, bytes_max=INT_MAX))
     count = max(FORMS_MIN, min(FORMS_MAX, FORMS_BYTES // size))
+    # Each pair is one range of `fields`. `whole` turns 3.0 into 3, as was done for the recorded digest.
     for start, end in islice(combinations(range(len(fields) + 1), 2), count):
         yield normalize(_without(stored, {*fields[start:end]}), 0, whole=True)
 

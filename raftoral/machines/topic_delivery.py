@@ -59,16 +59,18 @@ def receive(
     # A hub takes no other signal, and no update.
     if not isinstance(command, commands.SignalWithStart) or command.name != topic_ids.EVENT:
         raise mail.hub_error(hub.id)
-    # A long payload stays as bytes, which spares every member its decoding.
+    # A long, unencrypted payload stays as bytes, which spares every member its decoding. For any other payload,
+    # `packed` is None.
     packed = kept_packed(context, command.payload)
     payload = packed or unpack_canonical(command.payload, "the payload of an event")
-    # An encrypted hub refuses a plain event. A plain hub takes both kinds: it may date from before the cluster had keys
-    # and never end, and its code reads no payload.
+    # A hub that was encrypted from its start refuses a plain event. A plain hub takes both kinds: it may date from
+    # before the cluster had keys and never end, and its code reads no payload.
     if hub.encrypted:
         check_sealed(hub, payload)
     # Remember the event's id, so that a second publication of it is recognized.
     mail.record_event_id(context.txn, hub.id, command.signal_id)
-    # A log entry from before this feature must leave the ids alone, as it did then.
+    # An entry that was written before the cluster supported this feature must have the effect that it had then, or the
+    # replicas would differ.
     if context.supports("bounded_topics"):
         # The hub remembers the ids of events, to drop duplicates. If its key stays in use, it never ends, so old ids
         # must expire here. Any other hub is purged with its ids.
@@ -109,6 +111,7 @@ def deliver_event(context: CommandContext, command: commands.DeliverEvent) -> Re
 def on_event_read(context: CommandContext, command: commands.EventRead) -> Result:
     """Record that a subscriber's code has received an event, unless the event's hub is gone."""
     txn, hub_id = context.txn, command.run_id
+    # Ignore an id that lacks the form which a hub gives to the events that it forwards.
     if topic_ids.is_delivered_id(command.event_id) and runs.find(txn, hub_id) is not None:
         # ``keep`` is how long the hub keeps events. It is 0 until the hub's code has taken its first step, and until
         # then the hub does not know whether it must track who has read them.

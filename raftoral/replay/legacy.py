@@ -73,8 +73,8 @@ def mark_as_legacy(data: bytes) -> bytes:
                 # `rules` selects the release whose behaviour a replay of this run repeats.
                 return encode(started._replace(rules=LEGACY.number), floats=True)
             case AttemptFailed() as failed:
-                # Today, most failures after a step's tenth are stored outside the history (`is_beside`). This one is in
-                # a history, and `kept` makes it keep its position there.
+                # Later releases store most failures after a step's tenth outside the history (`is_beside`). Release
+                # 0.1.0 has stored this one in the history, and `kept` makes it keep its position there.
                 return encode(failed._replace(kept=True), floats=True)
             case _:
                 pass

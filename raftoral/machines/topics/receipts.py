@@ -77,6 +77,6 @@ def on_read(txn: Transaction, hub_id: str, event_id: str, *, is_early: bool) -> 
         txn.put(key, _READ_EARLY)
     elif (old := txn.get(key)) is not None:
         txn.delete(key)
-        # That was the last unread event for which the hub is listed.
+        # Take the hub off the operator's list if this was the last of its events that had expired unread.
         if old == _EXPIRED and all(each != _EXPIRED for _, each in txn.scan(_key(hub_id))):
             counters.remove_unread(txn, RunId(hub_id))

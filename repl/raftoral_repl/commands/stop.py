@@ -72,6 +72,8 @@ def _catch(session: Session, name: str) -> Output:
 def _info(session: Session, _: str) -> Output:
     """List breakpoints and marks."""
     yield from [_describe(session, each) for each in session.breakpoints] or ["no breakpoints"]
+    # A mark is a position that the user has named: a top-level history, the route from there to one of its descendants
+    # (empty for itself), and the index of a stop in that run's trace.
     for name, (history, route, at) in session.run.marks.items():
         yield f"mark {name}: {output.format_location(history.at(route).trace.stops[at])} of {history.name}"
 

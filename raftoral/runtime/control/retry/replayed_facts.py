@@ -38,7 +38,8 @@ async def inspect_run(
 
     Raises `UnknownDefinition` if this node lacks that code, and `RunConflict` if the events do not replay on it.
     """
-    # This node's list of deployed versions may lag. `find` waits for the version if it is missing there.
+    # This node's replica of the deployed versions may lag. If it lacks the version, `find` lets it catch up, and raises
+    # if the version is still missing.
     await starts.definitions.find(run.name, run.version)
     # A version's code may have been replaced by a correction. The run's `meaning_hash` names the revision that it had.
     code = code or starts.definitions.find_revision(run.name, run.version, run.meaning_hash)

@@ -43,8 +43,9 @@ class KeptChildren:
 
         A child whose ancestors cannot be read is in neither list, and is left for a later purge.
         """
-        # Each due child with its ancestors, as `{"sub-1/0/setup": [("sub-1", 0)]}`. The number is the ancestor's
-        # *generation*, the number of the history that has started the child.
+        # Each due child with its parent and its top-level run, which may be the same run, as in `{"sub-1/0/setup":
+        # [("sub-1", 0), ("sub-1", 0)]}`. The number is the *generation* that the ancestor had when the child was
+        # started. It rises when that run continues as new, but not when it is retried.
         due = retention.due_children(self._routing.state(group), self._log_time(group), limit)
         known = await self._live_generations(
             {run_id for each in due.values() for run_id, _ in each}

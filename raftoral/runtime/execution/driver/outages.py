@@ -29,8 +29,8 @@ class Outages:
     def __init__(self, port: Port, clock: Callable[[], float]) -> None:
         self._port, self._clock = port, clock
         self.heard_at: float | None = None
-        """When the group was last known to work, on ``clock``. The executor sets it to None while the group has no
-        runs, since it then skips `tick`, and that gap would look like an outage."""
+        """When the group was last known to work, on ``clock``. The executor sets it to None while this node has no
+        runs of the group, since it then skips `tick`, and that gap would look like an outage."""
         self._last = (0, 0)
         """The result of `last` for the latest outage that is over."""
 
