@@ -75,34 +75,46 @@ def form_fields(
         field = _field(path, "value", schema, components, depth, required=required)
         return (_null_if_empty(field) if required and _is_nullable(schema) else field,)
     fields: list[Field] = []
-    record = body.setdefault(path.rpartition(".")[2], {})
-    for name, one in resolved["properties"].items():
+    own_name = path.rpartition(".")[2]
+    record_body = body.setdefault(own_name, {})
+    for name, property_schema in resolved["properties"].items():
         required = name in resolved.get("required", ())
         inner = f"{path}.{name}"
-        is_record = "properties" in _resolve(one, components) and not _is_nullable(one)
+        is_record = "properties" in _resolve(property_schema, components) and not _is_nullable(
+            property_schema
+        )
         # A dot in the name would be misread as part of a path.
         if required and is_record and "." not in name and depth + 1 < DEPTH_MAX:
-            fields += form_fields(one, components, inner, record, depth + 1)
+            fields += form_fields(property_schema, components, inner, record_body, depth + 1)
             continue
-        # The label of "input.to.city" is "to.city".
-        label = inner.partition(".")[2]
-        field = _field(inner, label, one, components, depth + 1, required=required)
-        if not required and "default" in one:
-            field = field._replace(default=_default_text(one["default"], field))
-        # The schema shows no default, as with a `default_factory`. So do not suggest that it is empty.
-        elif not required and field.group:
-            field = field._replace(default="set by the code")
-        fields.append(_null_if_empty(field) if required and _is_nullable(one) else field)
-        # An empty input selects the default. If that may be another value than None, the user needs a checkbox to send
-        # None.
-        defaults_to_none = "default" in one and one["default"] is None
-        if not required and _is_nullable(one) and not defaults_to_none:
-            fields.append(Field(field.name, f"no {field.label}", required=False, null="checkbox"))
+        fields += _property_fields(inner, property_schema, components, depth + 1, required=required)
     # The whole record may be None, in which case none of its inputs is filled in.
     if fields and _is_nullable(schema):
         fields = [each._replace(required=False) for each in fields]
         fields.append(Field(path, "no value", required=False, null="checkbox"))
     return tuple(fields)
+
+
+def _property_fields(
+    path: str, schema: Schema, components: Schema, depth: int, *, required: bool
+) -> list[Field]:
+    """Return the input for one property of a record, and a checkbox if the user needs that to send None."""
+    # The label of "input.to.city" is "to.city".
+    label = path.partition(".")[2]
+    field = _field(path, label, schema, components, depth, required=required)
+    if required:
+        return [_null_if_empty(field) if _is_nullable(schema) else field]
+    if "default" in schema:
+        field = field._replace(default=_default_text(schema["default"], field))
+    # The schema of `tags: list[str] = field(default_factory=...)` shows no default. Without this text, the user would
+    # take a group with no items for an empty list.
+    elif field.group:
+        field = field._replace(default="set by the code")
+    # For `limit: int | None = 10`, an empty input means 10. So None needs a checkbox of its own.
+    defaults_to_none = "default" in schema and schema["default"] is None
+    if _is_nullable(schema) and not defaults_to_none:
+        return [field, Field(field.name, f"no {field.label}", required=False, null="checkbox")]
+    return [field]
 
 
 def _resolve(schema: Schema, components: Schema) -> Schema:
@@ -112,7 +124,8 @@ def _resolve(schema: Schema, components: Schema) -> Schema:
     """
     kinds = [each for each in schema.get("anyOf", ()) if each.get("type") != "null"]
     schema = kinds[0] if len(kinds) == 1 else schema
-    resolved: Schema = components.get(schema.get("$ref", "").rpartition("/")[2], schema)
+    referenced_name = schema.get("$ref", "").rpartition("/")[2]
+    resolved: Schema = components.get(referenced_name, schema)
     return resolved
 
 
@@ -146,14 +159,16 @@ def _single_input(field: Field, schema: Schema) -> Field:
     kind, choices = schema.get("type", "JSON"), _choices(schema)
     # `kind` is the name of a type, or a list of names.
     is_text = "string" in kind and not choices
-    form = schema.get("format") or schema.get("contentEncoding", "")
-    example = _EXAMPLES.get(form, form) if is_text else kind
+    text_format = schema.get("format") or schema.get("contentEncoding", "")
+    example = _EXAMPLES.get(text_format, text_format) if is_text else kind
     # Pydantic gives a `Decimal` the same schema as `float | str`. So an input that looks like a number is sent as one,
     # and any other as a string.
     kinds = {str(each.get("type")) for each in schema.get("anyOf", ())} - {"null"}
-    if or_text := kinds == {"number", "string"}:
+    or_text = kinds == {"number", "string"}
+    if or_text:
         example = _EXAMPLES["decimal"]
-    example = (schema.get("examples") or [example])[0]
+    if own_examples := schema.get("examples"):
+        example = own_examples[0]
     return field._replace(is_text=is_text, example=str(example), choices=choices, or_text=or_text)
 
 
@@ -170,14 +185,15 @@ def _choices(schema: Schema) -> tuple[tuple[str, str], ...]:
 
 def _as_group(field: Field, schema: Schema, components: Schema, depth: int) -> Field:
     """Return a list, a map or a record as a group. Any other field stays as it is."""
-    key: tuple[Field, ...] = ()
+    key_input: tuple[Field, ...] = ()
     if "properties" in schema:
         field, item = field._replace(group="optional"), schema
     # "prefixItems" describes a tuple, which is entered as JSON.
     elif schema.get("items") and "prefixItems" not in schema:
         field, item = field._replace(group="list"), schema["items"]
     elif isinstance(values := schema.get("additionalProperties"), dict) and values:
-        field, item, key = field._replace(group="map"), values, (Field("key", "key"),)
+        field, item = field._replace(group="map"), values
+        key_input = (Field("key", "key"),)
     else:
         return field
     body: dict[str, Any] = {}
@@ -187,4 +203,4 @@ def _as_group(field: Field, schema: Schema, components: Schema, depth: int) -> F
         each._replace(required=True) if each.name == ITEM and not each.null else each
         for each in items
     )
-    return field._replace(items=key + items, item_body=body)
+    return field._replace(items=key_input + items, item_body=body)

@@ -58,8 +58,9 @@ def check_keys(value: Any, kind: Any, result: Any = None) -> None:
 
 
 def _check(value: Any, declared: list[_Reading]) -> None:
-    if outer_tag(value)[:1] not in ("", BUILTIN):
-        return  # An object, whose keys are converted already.
+    is_stored_object = outer_tag(value)[:1] not in ("", BUILTIN)
+    if is_stored_object:
+        return
     readings = [each for each in _members(declared) if _may_take(each.kind, value)]
     if not any(each.options or _converts_keys(each.kind) for each in readings):
         return
@@ -71,9 +72,11 @@ def _check(value: Any, declared: list[_Reading]) -> None:
             parts.setdefault(path, {}).setdefault(index, []).append(inner)
     for path, by_reading in parts.items():
         if isinstance(item := _at(value, path), _CONTAINERS):
-            ignoring = [_Reading(Any)] * (len(by_reading) < len(readings))
+            item_readings = [inner for inners in by_reading.values() for inner in inners]
+            if len(by_reading) < len(readings):
+                item_readings.append(_Reading(Any))
             try:
-                _check(item, [it for each in by_reading.values() for it in each] + ignoring)
+                _check(item, item_readings)
             except ValueMismatch as error:
                 raise error.inside("".join(map(path_segment, path))) from None
 
@@ -123,31 +126,32 @@ def _parts(value: Any, reading: _Reading) -> Iterator[tuple[_Path, _Reading]]:
         yield from _fields(value, reading)
         return
     keys = [*value] if isinstance(value, dict) else range(len(value))
-    if hasattr(outer, "__required_keys__") and isinstance(result, Mapping):
+    is_typed_dict = hasattr(outer, "__required_keys__")
+    if is_typed_dict and isinstance(result, Mapping):
         results = [*map(result.get, keys)]
     else:
         results = _items(result)
-    for key, inner in zip(
-        keys, results if len(results) == len(keys) else [None] * len(keys), strict=True
-    ):
+    if len(results) != len(keys):
+        results = [None] * len(keys)
+    for key, inner in zip(keys, results, strict=True):
         if isinstance(value[key], _CONTAINERS):
             yield (key,), reading._replace(kind=item_type(kind, key), result=inner)
 
 
 def _fields(value: dict[Any, Any], reading: _Reading) -> Iterator[tuple[_Path, _Reading]]:
     outer = typing.get_origin(reading.kind) or reading.kind
-    layout, infos, used = layout_of(outer), pydantic_fields(outer), set()
+    layout, infos, field_keys = layout_of(outer), pydantic_fields(outer), set()
     for field in layout.fields if layout else ():
         alias = getattr(infos.get(field.attribute), "validation_alias", None) or field.key
         choices = (*getattr(alias, "choices", [alias]), field.key, field.attribute)
         paths = dict.fromkeys(tuple(getattr(each, "path", [each])) for each in choices)
-        used |= {path[0] for path in paths}
+        field_keys |= {path[0] for path in paths}
         for path in paths:
             if isinstance(_at(value, path), _CONTAINERS):
                 yield path, _field(reading, field.attribute)
     if _EXTRA in _types_in(reading.kind):
         extra = _field(reading, _EXTRA)
-        rest = {key: item for key, item in value.items() if key not in used}
+        rest = {key: item for key, item in value.items() if key not in field_keys}
         for each in _members([extra]):
             yield from _parts(rest, each)
 
@@ -185,18 +189,18 @@ def _types_in(kind: Any) -> dict[str, Any]:
 # ------------------------------------------------------------------ the keys of one map
 def _check_map(value: dict[Any, Any], readings: list[_Reading]) -> None:
     kept_by = cache(partial(_kept_items, value))
-    is_certain, is_shown = True, False
+    all_readings_merge, result_has_merged = True, False
     for each in readings:
         kept = None
         if _is_map(each.kind):
-            kept = kept_by(
-                _converters(GenericAlias(dict, (typing.get_args(each.kind)[0], int))), each.options
-            )
+            key_type = typing.get_args(each.kind)[0]
+            key_to_position = GenericAlias(dict, (key_type, int))
+            kept = kept_by(_converters(key_to_position), each.options)
         has_result = isinstance(each.result, Mapping)
         # A result with other keys comes from another member of a union, or from a validator that has renamed them.
-        is_certain &= kept is not None and not has_result
-        is_shown |= kept is not None and has_result and each.result.keys() == kept.keys()
-    if is_certain or is_shown:
+        all_readings_merge &= kept is not None and not has_result
+        result_has_merged |= kept is not None and has_result and each.result.keys() == kept.keys()
+    if all_readings_merge or result_has_merged:
         raise ValueMismatch("two keys of this map become the same key")
 
 
@@ -240,7 +244,8 @@ def _converts_keys(kind: Any) -> bool:
     for part in parts_of(kind, _types_in):
         outer, parts = typing.get_origin(part), typing.get_args(part)
         if isinstance(outer, type) and issubclass(outer, Mapping):
-            if parts and parts[0] is not str and parts[0] is not Any:
+            key_type = parts[0] if parts else Any
+            if key_type is not str and key_type is not Any:
                 return True
         elif hasattr(part, "__pydantic_validator__") and _options_of(part):
             return True

@@ -61,7 +61,8 @@ def _resolve(context: CommandContext, run: Run, command: ResolveStep) -> Result:
     """Check that a verdict fits the step's present state, and append its `StepResolved`."""
     step, hold = command.step, held_steps.find(context.txn, run, command.step)
     # The operator has decided about the hold that began at `held_since`, and the step has left that hold.
-    if command.held_since and (hold is None or hold.since != command.held_since or hold.has_ended):
+    is_same_hold = hold is not None and hold.since == command.held_since and not hold.has_ended
+    if command.held_since and not is_same_hold:
         raise UsageError(
             f"step `{step:.200}` of run {run.id} has changed since you saw it; see `raftoral show`"
         )
@@ -72,7 +73,8 @@ def _resolve(context: CommandContext, run: Run, command: ResolveStep) -> Result:
     if hold is None and not command.checked:
         raise _not_held(context, run, step)
     # These are the two verdicts that the owner must have checked. The caller repeats that check if it is outdated.
-    if (hold is None or command.verdict == "done") and not _is_as_checked(context, run, command):
+    needs_check = hold is None or command.verdict == "done"
+    if needs_check and not _is_as_checked(context, run, command):
         raise Refused("unavailable", f"step `{step}` of run {run.id} has just changed; try again")
     value = unpack_canonical(command.result, "a result") if command.result else None
     check_size_for(context.txn, run, command.result, "a result")
@@ -95,8 +97,8 @@ def _resolve(context: CommandContext, run: Run, command: ResolveStep) -> Result:
         resolved = lifecycle.without_fault(context, run)
     # The step may be held because the results that it has saved with `remember` have filled the history. Another
     # attempt then needs a higher `capacity`, the factor of the history's size limits.
-    may_raise = command.verdict == "again" and context.supports("event:resolve.capacity")
-    if may_raise and (capacity := capacity_for_parts(context.txn, run)) > run.capacity:
+    may_grow = command.verdict == "again" and context.supports("event:resolve.capacity")
+    if may_grow and (capacity := capacity_for_parts(context.txn, run)) > run.capacity:
         event, resolved = event._replace(capacity=capacity), resolved._replace(capacity=capacity)
     # An *arrival* is an event that the group appends, and not the owner. This also stores the record ``resolved``.
     append_arrival(context, run, resolved, event)
@@ -121,8 +123,9 @@ def _close(
         not_done.record(context, run, hold)
     # `key_generation` is the number in a run's idempotency keys, which changes when it continues as new or starts
     # again. `hold.keys` is that number when the step ran.
-    is_current = run.live and hold.in_doubt and hold.keys == run.key_generation
-    if is_current and runs.rules_of(context.txn, run).keeps_doubt:
+    is_in_current_history = hold.keys == run.key_generation
+    may_be_awaited = run.live and hold.in_doubt and is_in_current_history
+    if may_be_awaited and runs.rules_of(context.txn, run).keeps_doubt:
         # A fallback or a compensation may wait for this verdict, at a path like `charge#verdict`. In runs from before
         # release 3.0, which lack the flag `keeps_doubt`, nothing waits there.
         run, at = held_runs.lift(context, run), context.time_of(run)
@@ -168,7 +171,8 @@ def _not_held(context: CommandContext, run: Run, step: str) -> UsageError:
     advice = "`raftoral show` says what the run waits for"
     if names:
         advice = f"it has {', '.join(names)}"
-    # The run waits for a descendant with a held step. The first item of `run.held` is that descendant's id.
+    # No step of the run itself is listed, so it waits for a descendant with a held step.
     elif run.held:
-        advice = f"it waits for the held run {run.held[0]}, so resolve the step of that run"
+        descendant_id = run.held[0]
+        advice = f"it waits for the held run {descendant_id}, so resolve the step of that run"
     return UsageError(f"run {run.id} has no held step `{step:.200}`; {advice}")

@@ -186,7 +186,8 @@ class Subscriptions:
         """
         locator, (group, run_id, _) = self._routing.locator, topic
         # `chain` lists the groups that may have the id, oldest first. No id leaves the last of them.
-        if locator.chain(run_id)[-1] != group and await locator.left(group, [run_id], confirm):
+        may_leave = locator.chain(run_id)[-1] != group
+        if may_leave and await locator.left(group, [run_id], confirm):
             raise UnknownRun(
                 f"run {run_id!r} not found while this request waited for it; if its id was used again, "
                 "repeat the request"
@@ -262,7 +263,9 @@ class Subscriptions:
     def applied(self, group: GroupId, events: Iterable[execution.Event]) -> None:
         """Notify the waiters that are affected by the events that a group has just applied."""
         waiting, subscribers = self._waiting, self._subscribers
-        for event in events if waiting or subscribers else ():
+        if not (waiting or subscribers):
+            return
+        for event in events:
             run_id, aspects = _aspects(event)
             for aspect in aspects:
                 if (key := (group, run_id, aspect)) in waiting or key in subscribers:
@@ -304,8 +307,9 @@ class Subscriptions:
             group: 0 if self._routing.is_in_contact(group) else checks + 1
             for group, checks in self._silent_checks.items()
         }
+        checks_per_cut_off = math.ceil(CUT_OFF_S / CONTACT_CHECK_S)
         for group, checks in self._silent_checks.items():
-            if checks and checks % math.ceil(CUT_OFF_S / CONTACT_CHECK_S) == 0:
+            if checks and checks % checks_per_cut_off == 0:
                 self.wake_group(group)
 
     def close(self) -> None:

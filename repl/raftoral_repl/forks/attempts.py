@@ -52,7 +52,8 @@ def may_be_running(wait: ComputeWait, now: int) -> bool:
 def time_limit(wait: ComputeWait, started: int) -> tuple[Millis, Failure] | None:
     """Return when a silent attempt fails, and its failure. None if it has no limit."""
     # The attempt sends no heartbeats, and never ends by itself.
-    limits = attempt_timeouts(wait, Takes("0s"), DUE_MAX)
+    no_heartbeats, endless_ms = Takes("0s"), DUE_MAX
+    limits = attempt_timeouts(wait, no_heartbeats, endless_ms)
     # Each limit is (milliseconds after the start, failure).
     if (first := min(limits, key=lambda each: each[0], default=None)) is None:
         return None
@@ -68,17 +69,17 @@ def decide_in_flight(
     It can time out only if ``started`` is given. In a paused run, nothing interrupts it before its deadline.
     """
     call = wait.effect.call
-    is_overdue = wait.due is not None and wait.due <= state.now()
-    decision = Later(wait.due) if is_paused and not is_overdue else decide(wait, state)
+    is_past_deadline = wait.due is not None and wait.due <= state.now()
+    decision = Later(wait.due) if is_paused and not is_past_deadline else decide(wait, state)
     # A node cannot interrupt a synchronous function in a thread. Any other attempt ends at once.
     if isinstance(decision, Stop) and is_interrupted(decision.how, call.function, call.process):
         return Settle(attempt_event(wait, as_error(STOPPED), state))
     if not isinstance(decision, Later | Stop):
         return decision
-    due = decision.at if isinstance(decision, Later) else decision.until
+    look_again_at = decision.at if isinstance(decision, Later) else decision.until
     if started is None or (limit := time_limit(wait, started)) is None:
-        return Begin(due)
+        return Begin(look_again_at)
     times_out_at, failure = limit
     if state.now() >= times_out_at:
         return Settle(attempt_event(wait, as_error(failure), state))
-    return Begin(min(times_out_at, due or times_out_at))
+    return Begin(min(times_out_at, look_again_at or times_out_at))

@@ -39,6 +39,10 @@ VALUE_WIDTH: Final = 80
 NO_NAMES: Final[Mapping[str, Typed]] = MappingProxyType({})
 # A string literal, or any other single character.
 _TOKEN: Final = re.compile(r""""(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'|[^"]""", re.DOTALL)
+# A string in double quotes that has a "{" directly before a name.
+_INTERPOLATION: Final = re.compile(r'".*\{\w')
+# `name: value` or `name=value`, but not the comparison `name == value`.
+_NAMED_ARGUMENT: Final = re.compile(r"(?P<name>\w+)\s*[:=](?!=)\s*(?P<value>.*)", re.DOTALL)
 
 
 class Scope(NamedTuple):
@@ -203,8 +207,7 @@ class Code(ABC):
     def call_text(self, name: str, fields: dict[str, str]) -> str:
         """Format a call with types in place of its arguments."""
         inner = (
-            f"{key}{self.name_separator}{kind}" if key else f"{key}{kind}"
-            for key, kind in fields.items()
+            f"{key}{self.name_separator}{kind}" if key else kind for key, kind in fields.items()
         )
         return f"{name}({', '.join(inner)})"
 
@@ -245,8 +248,10 @@ class Code(ABC):
         try:
             return scope.code.evaluate(text, scope)
         except UsageError as error:
-            kinds = scope.code.definition.kind, self.definition.kind
-            if kinds == ("rwf", "python") and _has_interpolation(text):
+            is_python_from_rwf = (
+                scope.code.definition.kind == "rwf" and self.definition.kind == "python"
+            )
+            if is_python_from_rwf and _has_interpolation(text):
                 # In `.rwf`, "{nmae}" is an error. Python would accept it as plain text, and so hide the typo.
                 raise
             try:
@@ -305,14 +310,18 @@ class Code(ABC):
             text += fragment
             if len(text) > columns:
                 is_collection = text[0] in "[{" and isinstance(typed.value, list | dict | set)
-                return f"{text[:columns]}...{f' ({len(typed.value):,} items)' if is_collection else ''}"
+                size = f" ({len(typed.value):,} items)" if is_collection else ""
+                return f"{text[:columns]}...{size}"
         return text
 
 
 def _has_interpolation(text: str) -> bool:
     """Return whether an expression has a string such as ``"{name}"``, other than an f-string."""
-    strings = (each for each in _TOKEN.finditer(text) if not text.endswith("f", 0, each.start()))
-    return any(re.match(r'".*\{\w', each[0]) for each in strings)
+    for token in _TOKEN.finditer(text):
+        has_f_prefix = text.endswith("f", 0, token.start())
+        if not has_f_prefix and _INTERPOLATION.match(token.group()):
+            return True
+    return False
 
 
 def split_arguments(text: str) -> Iterator[tuple[str, str]]:
@@ -320,13 +329,17 @@ def split_arguments(text: str) -> Iterator[tuple[str, str]]:
     # `cuts` has the positions of the commas outside brackets and strings.
     depth, cuts = 0, [-1]
     for token in _TOKEN.finditer(text):
-        depth += (token[0] in "([{") - (token[0] in ")]}")
-        if token[0] == "," and not depth:
+        symbol = token.group()
+        if symbol in "([{":
+            depth += 1
+        elif symbol in ")]}":
+            depth -= 1
+        elif symbol == "," and not depth:
             cuts.append(token.start())
     # A trailing comma starts no further argument.
     if text[cuts[-1] + 1 :].strip():
         cuts.append(len(text))
     for start, end in pairwise(cuts):
         argument = text[start + 1 : end].strip()
-        named = re.fullmatch(r"(\w+)\s*[:=](?!=)\s*(.*)", argument, re.DOTALL)
-        yield (named[1], named[2]) if named else ("", argument)
+        named = _NAMED_ARGUMENT.fullmatch(argument)
+        yield (named["name"], named["value"]) if named else ("", argument)
