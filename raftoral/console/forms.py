@@ -70,9 +70,10 @@ def form_fields(
     """
     resolved = _resolve(schema, components)
     if "properties" not in resolved:
-        # A schema without a type accepts anything, also no value.
+        # The input may stay empty if the schema names no type, as for `Any`, or if its type is None.
         required = resolved.get("type", "null") != "null"
         field = _field(path, "value", schema, components, depth, required=required)
+        # For `int | None`, an empty input means None.
         return (_null_if_empty(field) if required and _is_nullable(schema) else field,)
     fields: list[Field] = []
     own_name = path.rpartition(".")[2]
@@ -83,12 +84,14 @@ def form_fields(
         is_record = "properties" in _resolve(property_schema, components) and not _is_nullable(
             property_schema
         )
-        # A dot in the name would be misread as part of a path.
+        # A record that is always present gets an input for each of its properties, such as `to.city`. One that may be
+        # absent or None is left to `_property_fields`. So is one that is nested too deeply, or whose name has a dot,
+        # which would be misread as part of a path.
         if required and is_record and "." not in name and depth + 1 < DEPTH_MAX:
             fields += form_fields(property_schema, components, inner, record_body, depth + 1)
             continue
         fields += _property_fields(inner, property_schema, components, depth + 1, required=required)
-    # The whole record may be None, in which case none of its inputs is filled in.
+    # The whole record may be None. The user says so with a checkbox, and then need not fill in any of its inputs.
     if fields and _is_nullable(schema):
         fields = [each._replace(required=False) for each in fields]
         fields.append(Field(path, "no value", required=False, null="checkbox"))
@@ -130,6 +133,7 @@ def _resolve(schema: Schema, components: Schema) -> Schema:
 
 
 def _is_nullable(schema: Schema) -> bool:
+    """Return whether a schema allows None, as its own type or as a member of its union."""
     return any("null" in each.get("type", ()) for each in schema.get("anyOf", [schema]))
 
 
@@ -160,6 +164,7 @@ def _single_input(field: Field, schema: Schema) -> Field:
     # `kind` is the name of a type, or a list of names.
     is_text = "string" in kind and not choices
     text_format = schema.get("format") or schema.get("contentEncoding", "")
+    # The example is the input's placeholder: a sample or the name of a string's format, or else the name of the type.
     example = _EXAMPLES.get(text_format, text_format) if is_text else kind
     # Pydantic gives a `Decimal` the same schema as `float | str`. So an input that looks like a number is sent as one,
     # and any other as a string.
@@ -186,11 +191,14 @@ def _choices(schema: Schema) -> tuple[tuple[str, str], ...]:
 def _as_group(field: Field, schema: Schema, components: Schema, depth: int) -> Field:
     """Return a list, a map or a record as a group. Any other field stays as it is."""
     key_input: tuple[Field, ...] = ()
+    # A record gets here only if `form_fields` has not opened it into its properties. The user then adds it or leaves it
+    # out.
     if "properties" in schema:
         field, item = field._replace(group="optional"), schema
     # "prefixItems" describes a tuple, which is entered as JSON.
     elif schema.get("items") and "prefixItems" not in schema:
         field, item = field._replace(group="list"), schema["items"]
+    # `additionalProperties` is the schema of a map's values. If it allows anything, the map is entered as JSON.
     elif isinstance(values := schema.get("additionalProperties"), dict) and values:
         field, item = field._replace(group="map"), values
         key_input = (Field("key", "key"),)
@@ -198,7 +206,8 @@ def _as_group(field: Field, schema: Schema, components: Schema, depth: int) -> F
         return field
     body: dict[str, Any] = {}
     items = form_fields(item, components, ITEM, body, depth + 1)
-    # An item that the user has added must have a value, or the list would have a hole.
+    # An item that the user has added must have a value, or the list would have a hole. The input named `ITEM` is that
+    # value, so it is required unless it stands for None (`null`).
     items = tuple(
         each._replace(required=True) if each.name == ITEM and not each.null else each
         for each in items

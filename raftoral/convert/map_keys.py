@@ -3,11 +3,15 @@
 A caller sends ``{"1": 5, "01": 7}`` for a model's ``dict[int, int]``. Pydantic converts both keys to 1 and keeps the
 last item, so the 5 would be lost without an error.
 
-The types alone do not always tell: a union may have a member that keeps the keys, and a validator may rename them.
-So `check_keys` runs after the validation, and predicts none of its choices. It walks the data once, with every
-*reading* that the types allow for each part. It refuses a map if each reading loses an item, or if the result of the
-validation has the merged keys. A validator may have added their items up, but the result cannot show that, so such a
-map is refused too.
+The types alone do not always tell. For ``dict[int, int] | dict[str, int]``, the validation may choose the second
+member, which keeps both keys. So `check_keys` runs after the validation, and does not predict its choices. It walks the
+data once, and follows every *reading* of each part: every type as which that part may have been read. It refuses a map
+
+- if the validation's result for it is known, and has exactly the merged keys; or
+- if that result is unknown, and every reading merges two keys.
+
+The application's own validator may have merged the keys on purpose, to ``{1: 12}``. The check looks only at keys, so
+it refuses that too.
 
 It applies to values that arrive, and never to those that an earlier release has stored.
 """
@@ -32,7 +36,9 @@ from raftoral.convert.plain_decode import from_plain
 from raftoral.values.tagged import BUILTIN, outer_tag
 
 _TEXT_OPTIONS: Final = ("str_to_lower", "str_to_upper", "str_strip_whitespace")
+"""The Pydantic settings under which even string keys can merge, as "A" and "a" do with ``str_to_lower``."""
 _EXTRA: Final = "__pydantic_extra__"
+"""The attribute in which a Pydantic model with ``extra="allow"`` keeps the items that are none of its fields."""
 _CONTAINERS: Final = (dict, list, tuple)
 _SCALARS: Final = (NoneType, bool, int, float, str, bytes)
 
@@ -40,6 +46,7 @@ type _Options = tuple[str, ...] | None
 """The `_TEXT_OPTIONS` of the Pydantic class around a value; None outside of one."""
 
 type _Path = tuple[str | int, ...]
+"""The keys and indexes that lead from a value to one of its parts. Only a Pydantic `AliasPath` gives more than one."""
 
 
 class _Reading(NamedTuple):
@@ -58,6 +65,9 @@ def check_keys(value: Any, kind: Any, result: Any = None) -> None:
 
 
 def _check(value: Any, declared: list[_Reading]) -> None:
+    """Check ``value`` if it is a map, and then each container inside it. ``declared`` has its readings."""
+    # A stored object carries a *tag* that names its class, and its keys are converted already. Raw data has no tag, or
+    # one that starts with `BUILTIN`, for a type of the standard library.
     is_stored_object = outer_tag(value)[:1] not in ("", BUILTIN)
     if is_stored_object:
         return
@@ -66,6 +76,8 @@ def _check(value: Any, declared: list[_Reading]) -> None:
         return
     if isinstance(value, dict) and len(value) > 1:
         _check_map(value, readings)
+    # For each part of the value, the readings of that part, grouped by the index of the value's reading that gives
+    # them.
     parts: dict[_Path, dict[int, list[_Reading]]] = {}
     for index, reading in enumerate(readings):
         for path, inner in _parts(value, reading):
@@ -73,6 +85,8 @@ def _check(value: Any, declared: list[_Reading]) -> None:
     for path, by_reading in parts.items():
         if isinstance(item := _at(value, path), _CONTAINERS):
             item_readings = [inner for inners in by_reading.values() for inner in inners]
+            # Some reading of the value has no type for this part, like a model without that field. It merges no keys
+            # there, so it counts as reading the part as `Any`.
             if len(by_reading) < len(readings):
                 item_readings.append(_Reading(Any))
             try:
@@ -82,7 +96,10 @@ def _check(value: Any, declared: list[_Reading]) -> None:
 
 
 def _members(declared: list[_Reading]) -> list[_Reading]:
-    """Resolve the unions, aliases and root models in some readings, and return each outcome once."""
+    """Return the readings without unions, type aliases and Pydantic root models, each once.
+
+    A reading as ``A | B`` becomes one as ``A`` and one as ``B``. An alias or a root model becomes the type inside it.
+    """
     members, seen, pending = [], [], [*declared]
     for each in pending:  # The list grows during iteration.
         kind = each.kind
@@ -90,6 +107,8 @@ def _members(declared: list[_Reading]) -> list[_Reading]:
             continue
         seen.append(key)
         outer = typing.get_origin(kind) or kind
+        # A Pydantic class has its own text options. The result belongs to this reading only if it has this very class;
+        # otherwise the validation may have chosen another member of a union.
         if hasattr(outer, "__pydantic_validator__") and isinstance(outer, type):
             result = each.result if type(each.result) is outer else None
             each = _Reading(kind, result, _options_of(outer))
@@ -105,32 +124,38 @@ def _members(declared: list[_Reading]) -> list[_Reading]:
 
 
 def _may_take(kind: Any, value: Any) -> bool:
+    """Return False if ``kind`` clearly cannot read the container ``value``, as `int` or `list` cannot read a dict."""
     outer = typing.get_origin(kind) or kind
     other_shape = (list, set, frozenset) if isinstance(value, dict) else (dict,)
     return outer not in (*_SCALARS, *other_shape, None, typing.Literal)
 
 
 def _is_map(kind: Any) -> bool:
+    """Return whether ``kind`` is a mapping with a key type, such as ``dict[int, str]``, and has no named fields."""
     outer = typing.get_origin(kind) if typing.get_args(kind) else None
     return isinstance(outer, type) and issubclass(outer, Mapping) and not has_fields(outer)
 
 
 # ------------------------------------------------------------------ the parts of a value
 def _parts(value: Any, reading: _Reading) -> Iterator[tuple[_Path, _Reading]]:
-    """Yield the place and the reading of each part of a value."""
+    """Yield the path and the reading of each container that is a field or an item of ``value``."""
     kind, result = reading.kind, reading.result
     outer = typing.get_origin(kind) or kind
     if not isinstance(outer, type) or outer in (Any, object):
         return
+    # A class has a *layout* if it is a record, such as a dataclass or a Pydantic model.
     if isinstance(value, dict) and layout_of(outer) is not None:
         yield from _fields(value, reading)
         return
     keys = [*value] if isinstance(value, dict) else range(len(value))
+    # Pair each item with what the validation has made of it: by key in a `TypedDict`, and otherwise by position, since
+    # the keys may have been converted.
     is_typed_dict = hasattr(outer, "__required_keys__")
     if is_typed_dict and isinstance(result, Mapping):
         results = [*map(result.get, keys)]
     else:
         results = _items(result)
+    # The result is unknown or has another length, so its items cannot be paired with these.
     if len(results) != len(keys):
         results = [None] * len(keys)
     for key, inner in zip(keys, results, strict=True):
@@ -139,9 +164,12 @@ def _parts(value: Any, reading: _Reading) -> Iterator[tuple[_Path, _Reading]]:
 
 
 def _fields(value: dict[Any, Any], reading: _Reading) -> Iterator[tuple[_Path, _Reading]]:
+    """Yield the path and the reading of each container in a dict that is read as a record class."""
     outer = typing.get_origin(reading.kind) or reading.kind
     layout, infos, field_keys = layout_of(outer), pydantic_fields(outer), set()
     for field in layout.fields if layout else ():
+        # The data may have a field under several names: its Pydantic alias, its key, or its attribute's name. An alias
+        # may itself be several (`AliasChoices.choices`), and each may be a path (`AliasPath.path`). Follow them all.
         alias = getattr(infos.get(field.attribute), "validation_alias", None) or field.key
         choices = (*getattr(alias, "choices", [alias]), field.key, field.attribute)
         paths = dict.fromkeys(tuple(getattr(each, "path", [each])) for each in choices)
@@ -149,6 +177,7 @@ def _fields(value: dict[Any, Any], reading: _Reading) -> Iterator[tuple[_Path, _
         for path in paths:
             if isinstance(_at(value, path), _CONTAINERS):
                 yield path, _field(reading, field.attribute)
+    # The model declares a type for its extra items, so read the items that belong to no field as that map.
     if _EXTRA in _types_in(reading.kind):
         extra = _field(reading, _EXTRA)
         rest = {key: item for key, item in value.items() if key not in field_keys}
@@ -164,6 +193,7 @@ def _field(reading: _Reading, name: str) -> _Reading:
 
 
 def _at(value: Any, path: _Path) -> Any:
+    """Return the part of ``value`` at ``path``, or None if it has none."""
     try:
         for key in path:
             value = value[key]
@@ -188,16 +218,20 @@ def _types_in(kind: Any) -> dict[str, Any]:
 
 # ------------------------------------------------------------------ the keys of one map
 def _check_map(value: dict[Any, Any], readings: list[_Reading]) -> None:
+    """Raise `ValueMismatch` if the map ``value`` loses an item, by either rule at the top of this module."""
     kept_by = cache(partial(_kept_items, value))
     all_readings_merge, result_has_merged = True, False
     for each in readings:
+        # `kept` has the converted keys if this reading merges any, and stays None otherwise.
         kept = None
         if _is_map(each.kind):
             key_type = typing.get_args(each.kind)[0]
+            # Only the keys matter, so convert a map from each key to its position.
             key_to_position = GenericAlias(dict, (key_type, int))
             kept = kept_by(_converters(key_to_position), each.options)
         has_result = isinstance(each.result, Mapping)
-        # A result with other keys comes from another member of a union, or from a validator that has renamed them.
+        # Where the result is known, it decides. If it has other keys than `kept`, then another member of a union was
+        # chosen, or a validator has renamed the keys.
         all_readings_merge &= kept is not None and not has_result
         result_has_merged |= kept is not None and has_result and each.result.keys() == kept.keys()
     if all_readings_merge or result_has_merged:
@@ -218,7 +252,11 @@ def _kept_items(
 
 @cached_by_type
 def _converters(kind: Any) -> Callable[[_Options], Callable[[Any], Any]]:
-    """Return a function that gives the conversion to a type of maps under some options."""
+    """Return a function that takes the text options, and returns a converter of raw data to the map type ``kind``.
+
+    A map inside a Pydantic class is converted by Pydantic, and any other by Raftoral's `from_plain`. The two steps let
+    the converters be cached, first by type and then by options.
+    """
 
     @cache
     def converter(options: _Options) -> Callable[[Any], Any]:
@@ -234,6 +272,7 @@ def _converters(kind: Any) -> Callable[[_Options], Callable[[Any], Any]]:
 
 
 def _options_of(kind: Any) -> tuple[str, ...]:
+    """Return the `_TEXT_OPTIONS` that a Pydantic model or dataclass has turned on."""
     config = getattr(kind, "model_config", None) or getattr(kind, "__pydantic_config__", None) or {}
     return tuple(filter(config.get, _TEXT_OPTIONS))
 

@@ -5,8 +5,10 @@ as a `Hold`. The operator finds the payment at the provider, and runs `raftoral 
 no workflow code, so it only appends `StepResolved`. The run's *owner*, the node that executes it, carries that out.
 
 A verdict must take effect once, and only on the state that the operator saw. So the command has a request id, and may
-name the time since which the step is held. A result, or a verdict on a step that is not held, must first be checked by
-the owner, and the command says in which state that was.
+name the time since which the step is held (``held_since``).
+
+The group cannot judge two kinds of verdict without the code: "done", whose result must have the step's type, and any
+verdict on a step that is not held. The owner checks those first, and ``checked`` says in which state the run was then.
 
 A step can also have *ended* while it was *in doubt*: it may have done its work, as when its run was cancelled during
 the attempt. It is listed too, but cannot be attempted again. A verdict then removes it from the list (`_close`), and is
@@ -60,7 +62,8 @@ def resolve(context: CommandContext, command: ResolveStep) -> Result:
 def _resolve(context: CommandContext, run: Run, command: ResolveStep) -> Result:
     """Check that a verdict fits the step's present state, and append its `StepResolved`."""
     step, hold = command.step, held_steps.find(context.txn, run, command.step)
-    # The operator has decided about the hold that began at `held_since`, and the step has left that hold.
+    # Suppose that the operator saw the step held since 10:00, and that it has since been attempted and held again. The
+    # verdict is about the first hold, and must not apply to the second.
     is_same_hold = hold is not None and hold.since == command.held_since and not hold.has_ended
     if command.held_since and not is_same_hold:
         raise UsageError(
@@ -69,10 +72,10 @@ def _resolve(context: CommandContext, run: Run, command: ResolveStep) -> Result:
     if hold is not None and hold.has_ended:
         return _close(context, run, hold, command)
     lifecycle.check_live(run)
-    # ``checked`` is empty unless the owner has checked this verdict.
+    # A step that is not held takes a verdict only if the owner has checked it.
     if hold is None and not command.checked:
         raise _not_held(context, run, step)
-    # These are the two verdicts that the owner must have checked. The caller repeats that check if it is outdated.
+    # The owner's check is outdated if the step has moved on since. "unavailable" tells the caller to try again.
     needs_check = hold is None or command.verdict == "done"
     if needs_check and not _is_as_checked(context, run, command):
         raise Refused("unavailable", f"step `{step}` of run {run.id} has just changed; try again")
@@ -87,20 +90,22 @@ def _resolve(context: CommandContext, run: Run, command: ResolveStep) -> Result:
     resolved = run = held_runs.lift(context, run)
     if hold is not None:
         resolved = held_steps.remove(context.txn, run, hold)
-        # If the held step was a saga's check of another step's outcome, that other step counts as being checked again.
-        # `supports` is false for a log entry from before the cluster had that feature. Such an entry must have the
-        # effect that it had then, or replicas would differ.
+        # Before a saga undoes a `charge` that is in doubt, it finds out whether the charge was made, in a step named
+        # `undo/charge#outcome`. If that is the step to be attempted again, record that `charge` is being checked.
+        # `supports` is false for a log entry from before the cluster had a feature. Such an entry must have the effect
+        # that it had then, or replicas would differ.
         if command.verdict == "again" and context.supports("rechecked_steps"):
             resolved = held_steps.on_checked_again(context.txn, resolved, hold)
-    # The step is not held: the run has stopped before it after a restore from a backup. The verdict ends that stop.
+    # After a restore from a backup, a run may stop before a step that it could have done since that backup. The step is
+    # not held, but the verdict ends that stop.
     elif restored_runs.is_parked(run):
         resolved = lifecycle.without_fault(context, run)
-    # The step may be held because the results that it has saved with `remember` have filled the history. Another
-    # attempt then needs a higher `capacity`, the factor of the history's size limits.
+    # An activity can save partial results in the history, and its step may be held because those have filled it.
+    # Another attempt then needs a higher `capacity`, the factor of the history's size limits.
     may_grow = command.verdict == "again" and context.supports("event:resolve.capacity")
     if may_grow and (capacity := capacity_for_parts(context.txn, run)) > run.capacity:
         event, resolved = event._replace(capacity=capacity), resolved._replace(capacity=capacity)
-    # An *arrival* is an event that the group appends, and not the owner. This also stores the record ``resolved``.
+    # This appends the event, and stores the record `resolved` in place of `run`.
     append_arrival(context, run, resolved, event)
     return ok_result("resolved")
 
@@ -114,20 +119,22 @@ def _close(
             f"step `{hold.name(run)}` of run {run.id} has ended, and cannot be attempted again. Check the other "
             "system, and close the entry with `--result null` if the work was done, or else with `--fail`"
         )
-    # A retry of the run must know the verdict: either the work was done, and perhaps undone by hand, or it was not.
+    # If the run is retried later, the retry must know what became of this step's work. "done" says that it was done,
+    # and perhaps undone by hand.
     if command.verdict != "fail":
         undone_by_hand.record(context, run, hold, command)
-    # A path that starts with `UNDO` is that of a failed compensation. Any other step that is not in doubt has its
-    # result, so it cannot count as not done.
+    # "fail" says that the work was not done. That can be true of a step in doubt, and of a failed compensation, whose
+    # path starts with `UNDO`. Any other listed step has its result, so the verdict only removes it from the list.
     elif hold.in_doubt or hold.path.startswith(UNDO):
         not_done.record(context, run, hold)
-    # `key_generation` is the number in a run's idempotency keys, which changes when it continues as new or starts
-    # again. `hold.keys` is that number when the step ran.
+    # A run that has continued as new may have another step `charge`, which this verdict is not about. Its
+    # `key_generation` then differs from `hold.keys`, the value that it had when the listed step ran.
     is_in_current_history = hold.keys == run.key_generation
     may_be_awaited = run.live and hold.in_doubt and is_in_current_history
     if may_be_awaited and runs.rules_of(context.txn, run).keeps_doubt:
-        # A fallback or a compensation may wait for this verdict, at a path like `charge#verdict`. In runs from before
-        # release 3.0, which lack the flag `keeps_doubt`, nothing waits there.
+        # The run may be waiting to learn whether `charge` was done, before a fallback or a compensation. It waits at
+        # the path `charge#verdict`, so append an event for that. A run from before release 3.0 does not wait like this,
+        # and lacks the flag `keeps_doubt`.
         run, at = held_runs.lift(context, run), context.time_of(run)
         event = history.StepResolved(
             hold.path + VERDICT,
@@ -149,8 +156,8 @@ def _close(
 
 def _is_as_checked(context: CommandContext, run: Run, command: ResolveStep) -> bool:
     """Return whether a step has had no event but failed attempts since the run's owner checked the command."""
-    # `checked` identifies the state at that check: the owner's fencing token, the number of the history, and its
-    # length.
+    # `checked` has the run's `epoch`, `generation` and `length` at that check. The epoch changes with the run's owner,
+    # and the generation when the run starts a new history. It is empty if there was no check.
     if len(command.checked) != 3:
         return False
     epoch, generation, length = command.checked

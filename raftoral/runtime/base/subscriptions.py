@@ -134,6 +134,7 @@ class Subscriptions:
         with self._register_waiter(*topics) as woken:
             while True:
                 remaining = None if deadline is None else deadline - loop.time()
+                # Clear it before the check, so that a change during the check ends the wait below.
                 woken.clear()
                 try:
                     async with asyncio.timeout(remaining):
@@ -161,28 +162,35 @@ class Subscriptions:
                     for each in topics:
                         await self._subscribe(each)
                     result = await check()
-                # If groups were added to the cluster, the run's id may belong to one of those by now.
+                # Once the cluster `has_grown` by more groups, a run's id can pass to another group; see `_check_stays`.
                 if result is None and self._routing.locator.has_grown:
-                    # `IF_ABSENT`: a replica that lacks the run first confirms with its majority that it is up to date.
+                    # A replica that lacks the run may just be behind, so it must confirm that it is not.
                     await self._check_stays(topic, Confirm.IF_ABSENT)
                 return result
             except NodeStopped:
                 raise
             except Unavailable:
-                # The group may have no majority. A single replica can still say that the id has left it.
+                # The group may have no majority, and so can confirm nothing. Accept a single replica's word that the id
+                # has passed to another group.
                 if self._routing.locator.has_grown:
                     with suppress(Unavailable):
                         await self._check_stays(topic, Confirm.NEVER)
                 if needs_contact:
                     self.check_contact(topic.group)
+                    # A node without a replica is in contact as long as it hears from any member. But that member may be
+                    # cut off from the majority itself. So also give up once the checks have failed for `CUT_OFF_S`.
                     if clock() >= give_up_at and not self._routing.is_here(topic.group):
-                        raise  # The members that this node reaches are cut off themselves.
+                        raise
                 await asyncio.sleep(RETRY_DELAY_S)
 
     async def _check_stays(self, topic: Topic, confirm: Confirm) -> None:
-        """Raise `UnknownRun` if a topic's id belongs to an added group by now.
+        """Raise `UnknownRun` if the id of a topic's run has passed to another group.
 
-        That happens once the old group has purged the run. That group would never report another change.
+        Suppose that ``order-1`` is in group 1, and that after the cluster gets more groups, its id maps to group 5. The
+        run stays in group 1 until that group deletes it, and a later ``order-1`` starts in group 5. Group 1 would never
+        report a change of that run, so a waiter there would wait forever.
+
+        ``confirm`` says when the replica that is asked must first confirm with its majority that it is up to date.
         """
         locator, (group, run_id, _) = self._routing.locator, topic
         # `chain` lists the groups that may have the id, oldest first. No id leaves the last of them.
@@ -226,6 +234,7 @@ class Subscriptions:
 
     async def _subscribe(self, topic: Topic) -> None:
         """Wait until a member of the group has agreed to report the next change. Raises `Unavailable` if none does."""
+        # Look for a request in flight first: `_open` fills in `_subscribed_at` before the member has agreed.
         if topic not in self._opening:
             if topic in self._subscribed_at:
                 return
@@ -268,6 +277,8 @@ class Subscriptions:
         for event in events:
             run_id, aspects = _aspects(event)
             for aspect in aspects:
+                # A plain tuple equals the `Topic` with the same fields, so a `Topic` is built only if someone waits for
+                # it.
                 if (key := (group, run_id, aspect)) in waiting or key in subscribers:
                     self.changed([Topic(*key)])
 
@@ -288,7 +299,9 @@ class Subscriptions:
     def tick(self) -> None:
         """Wake the waiters that may be missing changes, because this node has lost contact with their group.
 
-        A peer that is notified in this way subscribes again, at a member that is up to date.
+        Suppose that node 4 has subscribed here, and that this node no longer hears from the group's leader. It would
+        apply no more changes, and so send no notification. So it sends one now, and node 4 subscribes at another
+        member.
         """
         # A replica `is_current` while it is in contact with its group's leader.
         for group in {topic.group for topic in self._subscribers}:
@@ -374,7 +387,8 @@ def _aspects(event: execution.Event) -> tuple[RunId, tuple[str, ...]]:
     match event:
         case execution.Settled():  # Events were appended to the run's history.
             run, appended = event.run, event.events
-            # The status may have changed if the run is not running now, or has just been resumed.
+            # The event does not say whether the status has changed. Assume so if the run is not running, or if its last
+            # event has resumed it. `ITEMS` is included since the end of a run ends its stream.
             status_changed = run.status != runs.RUNNING or (
                 appended and is_kind(appended[-1], Resumed)
             )
@@ -382,15 +396,18 @@ def _aspects(event: execution.Event) -> tuple[RunId, tuple[str, ...]]:
         # The run has started, or has started a new history under the same id.
         case execution.RunCreated(run) | execution.Regenerated(run):
             return run.id, (STEPS, STATE, ITEMS)
-        # Another node executes the run, or the run is blocked. ``held`` is set while it waits for an operator's
-        # decision on a step.
+        # The run's record has changed, but not its history: it has another owner, say, or is blocked. ``held`` is set
+        # while it waits for an operator's decision on a step, so those who watch its steps are woken too.
         case execution.OwnerChanged(run) | execution.Parked(run):
             return run.id, (STEPS, STATE) if run.held else (STATE,)
         case execution.Forgotten(run_id):  # The run was deleted.
             return run_id, (STEPS, STATE, ITEMS)
+        # An update was accepted, or has got its outcome.
         case execution.Answered(run_id, update_id):
             return run_id, (UPDATE + update_id,)
+        # The run has added to its stream of items.
         case execution.Emitted(run_id):
             return run_id, (ITEMS,)
+        # Any other event changes no aspect, so the id is not used.
         case _:
             return RunId(""), ()

@@ -1,12 +1,14 @@
 """The debugger's language-independent interface to workflow code, implemented by `rwf` and `python`.
 
-A *stop* is a point where the debugger can pause. A ``wait`` is a pending step. A value's *stored form* is its
-representation in a history, and `Typed` pairs a value with its type. A *checkpoint* is a replicated variable of a
-workflow.
+A workflow is written in Python or in ``.rwf``, Raftoral's own language. The debugger's commands work with either one
+through `Code`. For example, `print total` calls `Code.evaluate` and `Code.text`, and `answer`, which gives a pending
+step its result, calls `Code.evaluate_result`. While a history is replayed, the code reports each statement to a
+`Listener`, which records the *stops*: the points where the debugger can pause.
 
-The commands never ask which language a workflow has. `print total` calls `Code.evaluate` and `Code.text`, and `answer
-result = 1` calls `Code.evaluate_result`. While a history is replayed, the code reports each statement to a `Listener`,
-which records the stops.
+A ``wait`` is a pending step. A value's *stored form* is its representation in a history, and `Typed` pairs a value with
+its type. A *checkpoint* is a replicated variable of a workflow.
+
+`split_arguments` splits an argument list that the user has typed, in the notation of either language.
 """
 
 from __future__ import annotations
@@ -37,7 +39,8 @@ if TYPE_CHECKING:
 VALUE_WIDTH: Final = 80
 """Number of characters of each value that a stop keeps."""
 NO_NAMES: Final[Mapping[str, Typed]] = MappingProxyType({})
-# A string literal, or any other single character.
+# A whole string literal in double or single quotes, or else one character. So a comma or a bracket inside a string is
+# no token.
 _TOKEN: Final = re.compile(r""""(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'|[^"]""", re.DOTALL)
 # A string in double quotes that has a "{" directly before a name.
 _INTERPOLATION: Final = re.compile(r'".*\{\w')
@@ -65,6 +68,7 @@ class Frame:
 
     name: str
     parent: Frame | None
+    # An index into the list of stops, or -1 before the frame's first one.
     last: int = -1
     function: str = ""
 
@@ -242,8 +246,9 @@ class Code(ABC):
     def _evaluate_foreign(self, text: str, scope: Scope, own: Callable[[Scope], Typed]) -> Typed:
         """Evaluate an expression that is meant for this code, while the prompt is in the ``scope`` of other code.
 
-        The user may stand in a parent, and give a result to its child. The expression is first tried with the parent's
-        variables. If it is invalid there, ``own`` evaluates it in the child's language, without variables.
+        Suppose that the debugger is paused in a parent workflow, and the user types an expression for its child, which
+        is this code. It may use the parent's variables, so it is tried in the parent first. It may instead use the
+        child's types. So if it is invalid in the parent, ``own`` evaluates it in the child, without variables.
         """
         try:
             return scope.code.evaluate(text, scope)
@@ -252,11 +257,13 @@ class Code(ABC):
                 scope.code.definition.kind == "rwf" and self.definition.kind == "python"
             )
             if is_python_from_rwf and _has_interpolation(text):
-                # In `.rwf`, "{nmae}" is an error. Python would accept it as plain text, and so hide the typo.
+                # In `.rwf`, the string "{totl}" inserts a variable, and fails if there is none of that name. Python
+                # would accept it as plain text, and so hide the typo.
                 raise
             try:
                 return own(self.empty_scope(scope.names))
             except UsageError as other:
+                # It is invalid in both. Report both errors, unless they are the same.
                 if str(other) == str(error):
                     raise
                 raise UsageError(f"{error}; and in {self.definition.name}: {other}") from None
@@ -309,6 +316,8 @@ class Code(ABC):
         for fragment in self.fragments(typed):
             text += fragment
             if len(text) > columns:
+                # The number of items is added if the text is that of a plain list, dict or set, which starts with a
+                # bracket.
                 is_collection = text[0] in "[{" and isinstance(typed.value, list | dict | set)
                 size = f" ({len(typed.value):,} items)" if is_collection else ""
                 return f"{text[:columns]}...{size}"
@@ -326,7 +335,8 @@ def _has_interpolation(text: str) -> bool:
 
 def split_arguments(text: str) -> Iterator[tuple[str, str]]:
     """Yield the name and the expression of each argument in a list. A positional one has the empty name."""
-    # `cuts` has the positions of the commas outside brackets and strings.
+    # An argument lies between two `cuts`: the commas outside brackets and strings, and the two ends of the text. The
+    # first cut is at -1, as if a comma preceded the text.
     depth, cuts = 0, [-1]
     for token in _TOKEN.finditer(text):
         symbol = token.group()
