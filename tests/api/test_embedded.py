@@ -221,4 +221,4 @@ with BlockingNode(Registry(workflows=[squares]), data=":memory:", listen="127.0.
 """,
     )
     assert done.returncode == 1
-    assert 'under `if __name__ == "__main__":`' in done.stderr.splitlines()[-1]
+    assert 'under `if __name__ == "__main__":`' in done.stderr.rpartition("RunParked")[2]
