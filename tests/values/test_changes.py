@@ -9,6 +9,7 @@ import pytest
 from raftoral import NonDeterminismError
 from raftoral.registry.apps import load_file
 from raftoral.registry.definition import changed_models, describe_changes, python_definition
+from raftoral.registry.models import _changes, _Member
 from raftoral.replay.checking.divergence import explain
 from raftoral.replay.interpreter import advance
 from raftoral.replay.rules import CURRENT, EARLIER
@@ -212,3 +213,8 @@ def test_what_changes_the_objects_of_a_workflow_is_another_version(app, edit, pi
     assert f".{piece}`" in describe_changes(
         python_definition(app().order), python_definition(app(*edit).order)
     )
+
+
+def test_a_widened_field_that_loses_its_default_is_unsafe():
+    old, new = {"x": _Member("int", "constant")}, {"x": _Member("int | None", "required")}
+    assert [each.safe for each in _changes("Order", old, new)] == [False]
