@@ -31,7 +31,7 @@ django.setup()
 from raftoral.django import node
 exec(sys.argv[1])
 is_imported = "urls" in sys.modules
-assert node.run("probe", timeout=60)
+assert node.run("probe", id="last", timeout=60)
 print(is_imported, sys.modules["urls"].thread == "MainThread")
 """
 

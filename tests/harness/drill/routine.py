@@ -252,6 +252,8 @@ class Drill:
                     if view.blocked and kind_of(view.id) in ONCE:
                         (held if view.held else parked).add(view.id)
                         await self._settle_payment(view, is_paid=view.id in audit.done)
+                    elif view.blocked and "may have been done already" in view.reason:
+                        await operator.resume(view.id)  # Only a payment must not be repeated.
                     elif view.blocked:
                         raise DrillFailed(f"{view.id} is parked after the restore: {view.reason}")
                     elif view.id in audit.held or view.id in (PAID, UNPAID):
