@@ -46,7 +46,7 @@ def parse_url(given: str | os.PathLike[str], working_folder: str = "") -> Backup
         )
     if found := _ANY_URL.match(text):
         first = text.partition("/")[0]
-        # `Path.is_dir` would raise for a name that is too long.
+        # An existing folder with a name such as ``nas:`` makes the text a path after all.
         if first.lower() != "s3:" and os.path.isdir(Path(working_folder, first)):  # noqa: PTH112
             return None
         # Without a valid scheme, report it as an invalid URL of S3.

@@ -241,8 +241,9 @@ def replay_by_shape(
     watchdog.start()
     try:
         for history, runs, run in histories:
-            # The verdict says whether the history replays. `is_compensation` means that it does, but that a completed
-            # step would be undone differently. `render_verdict` returns no lines for a compatible history (`FITS`).
+            # The verdict says whether the run can move to the code. `is_compensation` means that the obstacle is a
+            # compensation (the undoing of a completed step) that has changed or cannot be compared. `render_verdict`
+            # returns no lines for a compatible history (`FITS`).
             verdict = check_history(history, code, run, watchdog)
             divergence = [] if verdict.is_compensation and other_undo else render_verdict(verdict)
             if http and not divergence and (unread := _changed_unread_signal(http, history, code)):

@@ -36,7 +36,7 @@ def other_urls(url: str, views: Sequence[NodeView]) -> list[str]:
         is_local = is_loopback(peer_host) or peer_host in own_hosts
         is_wildcard = (ip := ip_of(host)) is not None and ip.is_unspecified
         # A node on another machine is useless if it listens only on loopback. If it listens on a wildcard and `url` is
-        # a Unix socket, it is left out too: a socket's URL does not say whether a token may be sent without TLS.
+        # a Unix socket, it is left out too: a socket's URL does not tell whether that node uses TLS.
         is_usable_from_afar = not (is_loopback(host) or (is_wildcard and url.startswith("unix:")))
         if is_local or is_usable_from_afar:
             urls.append(f"{scheme}://{peer_host if is_wildcard else host}:{port}")

@@ -38,7 +38,7 @@ def subscription(checker: Body, node: ast.Subscribe | ast.Unsubscribe) -> Node:
         )
     key = check_key(checker, node.key)
     if isinstance(node, ast.Unsubscribe):
-        # `asked` has the result type of each step that a test can mock under this name. `NOTHING` is "no value".
+        # Listing a name in `asked`, with its result type, lets a test mock that step. `NOTHING` is "no value".
         checker.asked["unsubscribe"] = NOTHING
         return ["unsubscribe", name.text, key]
     checker.asked["subscribe"] = NOTHING

@@ -74,6 +74,7 @@ class Management:
                     return ok_result(), (TopologyChanged(),)
                 case commands.AddGroups(count):
                     return membership.add_groups(txn, count)
+                # A node reports that it has stored the new number of groups on its disk.
                 case commands.KnowsGroups(node_id, count):
                     added_groups.add_aware(txn, node_id, count)
                     return ok_result(), ()
@@ -82,7 +83,7 @@ class Management:
                     added_groups.finish(txn, count)
                     return ok_result(), ()
                 case commands.Promoted(group, node_id):
-                    # The group's new member has caught up, so the group no longer counts as growing.
+                    # The group's new member has caught up. Delete the key that names it as being added.
                     if management.incoming_node(txn, group) == node_id:
                         txn.delete(b"i/" + group.to_bytes(4, "big"))
                     return ok_result(), ()
@@ -124,6 +125,7 @@ class Management:
                     return membership.record_closed(txn, closed)
                 case commands.SetZone(node_id, zone):
                     return membership.set_zone(txn, node_id, zone)
+                # Record the voters that have been silent for long, so that others vote in group 0 in their place.
                 case commands.SetAbsent(absent):
                     absent_voters = {*absent}.intersection(management.may_vote(txn))
                     txn.put(ABSENT, pack_record(sorted(absent_voters)))
@@ -151,6 +153,7 @@ class Management:
                 # A node may run code that was edited without a new version number.
                 case commands.AcceptCode() as accept:
                     return deploys.accept_code(txn, accept)
+                # Record the members of a release's enums and unions, by which a later rename is recognized.
                 case commands.RecordNames(groups, workflows, enums):
                     names.record(txn, groups, dict(zip(workflows, enums, strict=False)))
                     return ok_result(), (TopologyChanged(),)
@@ -203,6 +206,7 @@ class Management:
                     txn.put(CODEC, mark)
                     return ok_result(), ()
                 case commands.ReportKeys() as report:
+                    # The last argument lists the current members, which are stored under ``n/``.
                     encryption_keys.report(txn, report, management.node_ids(txn, b"n/"))
                     return ok_result(), ()
                 case commands.Revoke() as revoked:
@@ -210,7 +214,7 @@ class Management:
                     return ok_result(), ()
                 case commands.Legacy(inner) if stored := txn.get(FORMAT):
                     # An entry from the log of release 0.1.0 must apply as it did then. The handlers behave so in the
-                    # first format, which is stored as no key.
+                    # first format, which is stored as no key. The migration has stored a later one, so hide that.
                     txn.delete(FORMAT)
                     outcome = self.apply(index, at, inner, txn)
                     txn.put(FORMAT, stored)
@@ -248,7 +252,7 @@ def _form_cluster(txn: Transaction, form: commands.FormCluster) -> tuple[Result,
     _put_replicas(txn, form.replicas)
     txn.put(CLUSTER, pack_record([name, count]))
     for group in range(1, count + 1):
-        # Each group starts without voters. It gets them as nodes join.
+        # ``g/<id>`` lists a group's voters. It starts empty, and is filled as nodes join.
         txn.put(b"g/" + group.to_bytes(4, "big"), pack_record([]))
     return ok_result(name), (TopologyChanged(),)
 

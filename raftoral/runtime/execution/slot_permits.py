@@ -48,6 +48,7 @@ class Line:
         del self.queued[slot_permit]
         self.waiting += 1
         self._entered += 1
+        # The arrival number is unique, so the heap never has to compare two permits.
         heapq.heappush(self._heap, (slot_permit.since, self._entered, slot_permit))
         self.on_change()
 

@@ -164,7 +164,7 @@ class AlertPasses:
         now = round(asyncio.get_running_loop().time() * 1_000)
 
         async def report(alert: Alert) -> None:
-            # `locator.run` finds the Raft group of the run that the call needs, and repeats the call if necessary.
+            # If the call needs a run whose Raft group is not known yet, `locator.run` finds it and repeats the call.
             await self._routing.locator.run(partial(self._send, watch.alerts.name, alert))
             watch.on_sent(alert, now)
 
