@@ -2,6 +2,9 @@
 
 Such an activity commits its result together with its own SQL, so that a retry reads the result instead of repeating the
 work. The *outbox* has the starts and signals that the application commits with its own data, for nodes to deliver.
+
+A *generation* is the number of one of a run's histories. A run begins a new history when it is retried, or when it
+continues as new.
 """
 
 from __future__ import annotations
@@ -17,17 +20,18 @@ class Result(models.Model):
     # A digest of the run and the step, which all attempts of the step share.
     key: Any = models.UUIDField(primary_key=True)
     run_id: Any = models.TextField()
-    # The number of the run's history that the key includes. `raftoral retry` and `ContinueAsNew` each start the next.
+    # The run's generation as the key includes it. `ContinueAsNew` changes this number, but a retry keeps it, so that
+    # the retried step finds its row.
     generation: Any = models.BigIntegerField()
     step: Any = models.TextField()
     created_at: Any = models.BigIntegerField()
     result: Any = models.BinaryField(null=True)
     function_name: Any = models.TextField(null=True)
-    # Digests of the call, so that another call does not get this result.
+    # This identifies the call's arguments, so that another call does not get this result.
     arguments: Any = models.CharField(max_length=32, null=True)
     # A step that has failed gets a row too, which keeps a late attempt from committing.
     failure: Any = models.BinaryField(null=True)
-    # The run's generation at the failure. A later one may attempt the step again.
+    # The run's generation at the failure, counting retries too. After a further retry, the step may be attempted again.
     failed_in: Any = models.BigIntegerField(null=True)
 
     objects: ClassVar[models.Manager[Result]]

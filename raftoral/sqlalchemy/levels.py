@@ -35,10 +35,12 @@ def switch(connection: sa.Connection, level: str) -> None:
     if level != AUTOCOMMIT and connection.dialect.driver == "pg8000":
         _begin_at_level(connection, level)
         return
-    # There is nothing to switch. And the reset after a switch would turn off an autocommit from `connect_args`.
+    # The connection has autocommit already. Switching anyway would do harm: if the application has set autocommit in
+    # `connect_args`, SQLAlchemy's reset would turn it off.
     if level == AUTOCOMMIT and has_autocommit(connection):
         return
-    # Other pools keep no connection, or share theirs with the application, which may have a transaction on it.
+    # A `QueuePool` lends the connection to us alone, so it is safe to replace it or roll it back. Other pools keep no
+    # connection, or share theirs with the application, which may have a transaction on it.
     if isinstance(connection.engine.pool, sa.QueuePool):
         if _would_lose_level(connection) or _would_keep_level(connection, level):
             pooled.invalidate(soft=True)  # The pool reconnects at the next checkout.
@@ -52,6 +54,8 @@ def _begin_at_level(connection: sa.Connection, level: str) -> None:
     pooled: Any = connection.connection
     driver = pooled.dbapi_connection
     try:
+        # A transaction needs autocommit off. SQLAlchemy does not see this change and would not undo it, so the
+        # connection must not be reused.
         if driver.autocommit:
             pooled.invalidate(soft=True)  # The pool reconnects at the next checkout.
             driver.autocommit = False

@@ -163,7 +163,7 @@ class StoredLog:
         self._unwritten = max(self._unwritten, Index(index + 1))
 
     def _truncate(self, first: Index) -> None:
-        """Drop the entries from ``first`` onwards. The next flush deletes them from disk."""
+        """Drop the entries from ``first`` onwards. The next `collect` deletes them from disk."""
         if first < self._recent_first:
             self._recent_first = first
         del self._recent[first - self._recent_first :]

@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from raftoral import Client
     from raftoral.interface.canary_views import ComparisonView, VersionRuns
 
-# The exit code for each outcome (`verdict`) of a comparison: 1 above the failure limit, and 5 if there are too few runs
-# to judge. Any other outcome exits with 0.
+# The exit code for each outcome (`verdict`) of a comparison. "beyond" is a canary above its failure limit, "outage" one
+# whose baseline fails about as often, and "too_early" one with too few runs to judge. Any other outcome exits with 0.
 EXIT_CODES: Final = {"beyond": 1, "outage": 1, "too_early": 5}
 
 

@@ -98,7 +98,7 @@ def _newest_code(targets: Sequence[str], node: str) -> list[tuple[Code, str]]:
         for definition, code in load_candidates([target], is_deploy=False):
             if code is None:
                 refuse(f"a bundle has no Python code; give the registry that has {definition}")
-            # `SUFFIX` marks a bundle, for which no `repl` command is advised.
+            # The name of a bundle ends in `SUFFIX`. Its target is left empty, so that no `repl` command is advised.
             found.append((code, "" if target.endswith(SUFFIX) else target))
     if not found:
         refuse("these files have no workflow")
@@ -149,7 +149,8 @@ def _exported_runs(folder: Path, name: str) -> Iterator[FinishedRun]:
             view = load(path)
         except UsageError as error:
             refuse(str(error))
-        # The last event of a history of this workflow. Anything else is false, and matches no case.
+        # Match the history's last event. For another workflow's history, or an empty one, the subject is False or an
+        # empty list instead, and the file is skipped.
         match view.name == name and view.events and decode(view.events[-1]):
             case RunEnded("completed" | "failed") | ContinuedAsNew():
                 yield FinishedRun(view.run_id, [view])

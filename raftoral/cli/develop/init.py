@@ -80,8 +80,8 @@ def init(
     values = {
         "package": _package_name(name),
         "requirement": json.dumps(requirement or FROM_INDEX, ensure_ascii=False),
-        # The project pins this Python. A node's storage engine depends on the version, and a developer must be able to
-        # open production's data.
+        # The project's image and CI use this Python. The default storage engine depends on the version, and a developer
+        # must be able to open production's data.
         "python_version": f"{sys.version_info.major}.{sys.version_info.minor}",
         "wheel": VENDORED_WHEEL,
         "install": commands[-1],

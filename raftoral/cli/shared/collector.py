@@ -22,6 +22,7 @@ def disable() -> None:
 
 def skip_final_collection() -> None:
     """Skip the collection at the interpreter's exit, which would add a tenth to the time of a short command."""
-    # Frozen objects are never finalized, so an application's open files would lose their buffers.
+    # Frozen objects that are part of a reference cycle are never finalized, so an application's open files could lose
+    # their buffers.
     if sys.modules.keys().isdisjoint(_LOADERS):
         gc.freeze()

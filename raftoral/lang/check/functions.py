@@ -58,7 +58,8 @@ def check_function(
     """Check one function and return its IR."""
     name = function.name
     scope = Scope(diagnostics, f"fn {name.text}")
-    # `Body` checks statements. With `pure`, it reports each effect, and calls the function by that text.
+    # `Body` checks statements. `pure` makes it report each effect as an error, and is the function's name in those
+    # messages.
     body = Body(definitions, diagnostics, scope, pure=f"fn {name.text}")
     # An error about an effect in the body points to this name.
     body.pure_at = name.span

@@ -86,5 +86,7 @@ def _symbol_tokens(index: Index) -> Iterator[tuple[int, SemanticToken]]:
     for symbol in (*index.symbols, *index.imported):
         kind, marks = _SYMBOLS[symbol.kind]
         for use in symbol.uses:
+            # A symbol with a `path` is declared in that imported file. Its `span` lies there, so it could equal that of
+            # a use in this text only by chance.
             modifiers = ("declaration", *marks) if use == symbol.span and not symbol.path else marks
             yield use.start, SemanticToken(use.start, use.end, kind, modifiers)

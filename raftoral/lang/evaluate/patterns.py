@@ -30,7 +30,8 @@ def compile_pattern(node: Node) -> Test:
             return lambda frame, value: True
         case ["bind", slot]:
             return _bind(slot)
-        # One literal, or below, any of several. Unlike `==`, `same` also compares types, so 1 does not match true.
+        # This case has one literal, and the next has several. Unlike `==`, `same` also compares types, so 1 does not
+        # match true.
         case ["is", [plain]]:
             literal = decode_value(plain)
             return lambda frame, value: same(value, literal)
@@ -52,8 +53,8 @@ def compile_pattern(node: Node) -> Test:
             within = _fields(fields)
             # The subject may have an optional type.
             return lambda frame, value: value is not None and within(frame, value)
-        # The fields of the error in a failed branch's outcome, as `code` in `outcome.Failed(name: "Declined", code:
-        # 51)`.
+        # This matches the fields of the error with which a concurrent branch has failed. An example is `code` in
+        # `outcome.Failed(name: "Declined", code: 51)`.
         case ["error_fields", name, fields]:
             return _error_fields(name, fields)
         case _:

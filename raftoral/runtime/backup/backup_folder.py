@@ -52,10 +52,10 @@ class BackupFolder(BackupSeries):
 
     def is_being_written(self) -> bool:
         """Return whether another node is writing a backup of this cluster."""
-        # `abs` keeps a file with a date in the future, from a wrong clock, from counting as growing until then.
+        # `_has_own_id` says whether a file's name has this node's id and cluster. `abs` keeps a file with a date in the
+        # future, from a wrong clock, from counting as growing until then.
         return any(
             not self._has_own_id(each) and abs(time.time() - status.st_mtime) < GROWING_S
-            # `_has_own_id` says whether a file's name has this node's id and cluster.
             for each, status in files_in(self.path, f".{self._cluster}.partial").items()
         )
 
@@ -117,7 +117,7 @@ class BackupFolder(BackupSeries):
                 errno.ENOTSUP,
             ):
                 raise
-        # The base class now considers the backups up to this name for deletion, and keeps the newest of them.
+        # `delete_old` may delete outdated backups only up to this name, which is that of the last one that was checked.
         self._checked = backup.name
 
     def discard(self) -> None:

@@ -57,10 +57,11 @@ class Salvage:
         if self._is_readable(b""):  # The empty prefix covers all keys.
             return
         self.has_damage = True
-        # A large run is deleted over several log entries. Meanwhile this key holds the prefix of its remaining keys.
+        # Deleting many keys of a run takes several log entries. Meanwhile `PARTIAL_DELETE` holds the prefix of those
+        # keys.
         unfinished = self.state.get(keyspace.PARTIAL_DELETE)
         if unfinished is not None and not self._is_readable(unfinished):
-            # They are deleted already, as far as any reader can tell.
+            # The damage is in keys that were being deleted anyway, so hiding them loses nothing.
             self._stored.hide(unfinished)
         # The index of all runs has each id at the end of a key. A key with an empty id shows where the id starts.
         id_offset = len(keyspace.list_key(keyspace.EVERYTHING, 0, ""))

@@ -48,8 +48,8 @@ class PrivateRequests:
     def __init__(self, routing: Routing, error_of: Callable[[Result], Exception]) -> None:
         # ``error_of`` turns a result by which a group has refused a command into an exception.
         self._routing, self._error_of = routing, error_of
-        # `serve` registers a handler for peers, and returns the object that calls it on any node. The calls are
-        # encrypted, except those of `serve_plain`.
+        # `serve` registers a handler for peers, and returns the object that calls it on any node. In an encrypted
+        # cluster these calls are encrypted, except those of `serve_plain`.
         self._result_method = routing.serve("request.result", self._serve_result)
         self._update_method = routing.serve("request.has_update", self._serve_has_update)
         self._ended_method = routing.serve("request.has_ended", self._serve_has_ended)

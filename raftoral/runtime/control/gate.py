@@ -78,7 +78,7 @@ class Gate:
             return False
         state = reopening.read(self._routing.topology)
         self.is_open = not state.is_closed
-        # The time of the reopening is 0 while the cluster is closed, and also if it never was.
+        # `at` is the time of the reopening. It is 0 while the cluster is closed, and also if it never was closed.
         return bool(state.at)
 
     async def check(self, op: Operation[Any]) -> None:

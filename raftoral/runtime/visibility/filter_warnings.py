@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 async def filter_warnings(routing: Routing, where: str, workflow: str | None = None) -> list[str]:
     """Return the warnings for the filter ``where``, and for the argument ``workflow`` that a list may have too."""
-    # Pairs such as ("parent", ""), one for each field and value that the filter compares with ==, != or `in`.
+    # Pairs such as ("parent", ""), one for each field and value that the filter compares with == or `in`.
     compared = (await parse_where(where)).equalities if where else []
     warnings = []
     for field, value in [*compared, *([("workflow", workflow)] if workflow else [])]:
