@@ -40,8 +40,8 @@ def results(name: str, metadata: sa.MetaData) -> sa.Table:
         # A digest of the run and the step, which all attempts of the step share.
         sa.Column("key", sa.Uuid(as_uuid=False), primary_key=True),
         sa.Column("run_id", sa.Text, nullable=False),
-        # The number of the run's history that the key includes. `raftoral retry` and `ContinueAsNew` each start the
-        # next.
+        # The generation (the number of one of the run's histories) that `key` includes. It is that of the step's
+        # default idempotency key: `ContinueAsNew` raises it, but `raftoral retry` keeps it for unchanged work.
         sa.Column("generation", sa.BigInteger, nullable=False),
         sa.Column("step", sa.Text, nullable=False),
         sa.Column("created_at", sa.BigInteger, nullable=False),
@@ -50,7 +50,7 @@ def results(name: str, metadata: sa.MetaData) -> sa.Table:
         # Digests of the call, so that another call does not get this result.
         sa.Column("arguments", sa.String(32)),
         sa.Column("failure", _BYTES),
-        # The run's generation at the failure. A later one may attempt the step again.
+        # The run's own generation at the failure. Every retry raises that, and may then attempt the step again.
         sa.Column("failed_in", sa.BigInteger),
         keep_existing=True,
         **_ANY_TEXT,
@@ -113,7 +113,8 @@ def migrate(database: Database, table: sa.Table, *outboxes: sa.Table) -> None:
                 with database.autocommit():
                     text.widen(database, which)
         except sa.exc.DBAPIError as error:
-            # The old table works as before, so a program without the right to alter it must keep running.
+            # A program without the right to alter the table keeps running. A transactional step that then fails for
+            # lack of a column gets an error that names the migration.
             log.warning("cannot migrate the table %s: %s", each.fullname, error.orig)
 
 

@@ -64,7 +64,7 @@ class BlockValues:
         if expected.test is None or len(expected.operands) != 2:
             return "the expectation is false"
         # Item 2 of a comparison's node has its two operands, and `operands` has their types. `notation` writes a value
-        # as `.rwf` source, here shortened to a limit of 200.
+        # as `.rwf` source, here shortened to 200 characters.
         left, right = (
             notation.typed(self.value(side, frame), kind, 200)
             for side, kind in zip(expected.test[2], expected.operands, strict=True)

@@ -48,7 +48,8 @@ def name_of(database: Database) -> str:
     name = quote(
         f"{PurePath(database.database_name).name}.{table}", safe="", errors="backslashreplace"
     )
-    # The two digests of the name above. `hint_address` is the server's address as the settings have it.
+    # The name ends in `@SERVER/ADDRESS`, two digests. `hint_address` is the host, port and database as the settings
+    # spell them.
     server = _digest([_server_of(database), schema_of(database, "outbox")])
     suffix = f"@{server}/{_digest([database.hint_address, database.database_name])}"
     return (NAME_PREFIX + name)[: NAME_LENGTH_MAX - len(suffix)] + suffix
@@ -107,14 +108,14 @@ class Watermark:
                 await self._send(done_until, ADD if self._name == self._recorded else REPLACE)
                 self._recorded, self._identify_at = self._name, time.monotonic() + IDENTIFY_EVERY_S
         except RaftoralError:
-            # A failed report must not stop the delivery. A node of release 2.0 refuses every report.
+            # A failed report must not stop the delivery.
             pause_s = AFTER_ERROR_S
         self._next_at = time.monotonic() + pause_s
 
     async def _send(self, done_until: int, how: str) -> bool:
         """Report a watermark, and return whether the outbox is on record. ``how`` says what to do if it is not."""
         # A row of the millisecond `done_until` may still be pending, so report the one before. `with_receipts` calls
-        # the function with the node's service for outboxes.
+        # the function with the node's service for outboxes, or in a worker with the client that forwards to it.
         return await self._node.with_receipts(
             lambda each: each.report_watermark(self._name, done_until - 1, how)
         )

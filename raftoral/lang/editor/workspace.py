@@ -38,7 +38,7 @@ class Workspace:
     def repaired(self, file: Path) -> Workspace:
         """Return the files as if ``file`` had no syntax errors, so that the names in its other lines can be found."""
         document = self.document(file)
-        # The file parses, or is too large for a repair.
+        # The file parses, or it exceeds the parser's limits on size and nesting, and so cannot be repaired.
         if document.index is not None or not check_limits(document.source, Diagnostics()):
             return self
         text = diagnose_syntax(document.source).text

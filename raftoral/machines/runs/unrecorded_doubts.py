@@ -50,7 +50,7 @@ def note(context: CommandContext, command: NoteDoubts) -> Result:
     if before is None or before.generation != command.generation:
         return ok_result("dropped")
     if before.live:
-        # The report was made when the history had `command.length` events. Look for verdicts since then.
+        # The report was made when the history had `command.length` events. Find the verdicts that were given since.
         later = map(history.decode, runs.history(txn, before.id, command.length))
         resolved = {each.path for each in later if isinstance(each, history.StepResolved)}
     # Only the first report on an ended run counts. A second could list a step again that an operator has resolved.
@@ -102,7 +102,7 @@ def mark_at_rest(txn: Transaction, run: Run) -> None:
 
 def could_attempt(run: Run) -> bool:
     """Return whether a run was terminated at a time when it could have an attempt in flight."""
-    # The run was still waiting in its queue, or for its delayed start.
+    # A run that was still waiting in its queue, or for its delayed start, has attempted nothing.
     has_waited = run.unadmitted or run.starts_at
     return run.status == runs.TERMINATED and bool(run.owner) and not has_waited
 

@@ -49,7 +49,7 @@ class LagWatch:
                 key = view.group, view.term, node
                 commits = self._commits[key] = before.get(key) or deque(maxlen=self._checks)
                 commits.append(view.commit)
-                # ``match`` is the member's last entry, and ``commits[0]`` the commit index of at least `LAG_S` ago.
+                # Once `commits` is full, its first item is the commit index of at least `LAG_S` ago.
                 if len(commits) == self._checks and view.match[node] < commits[0]:
                     lagging.append([view.group, node])
         return sorted(lagging)

@@ -108,7 +108,7 @@ class Tunnel(asyncio.Protocol):
 
     def _end(self, reason: str) -> None:
         """Close the inner connection because the tunnel has failed or ended."""
-        # At the listening end, a request that never got as far as a HELLO is reported through `fail`, which logs why.
+        # At the listening end, a request that has brought no payload is reported through `fail`, which logs why.
         if not self._has_had_payload and not self._inner.has_dialled:
             self._inner.fail(PeerError(reason))
         self.connection_lost(PeerError(reason))

@@ -46,7 +46,7 @@ def find_outages(calls: Iterable[Call], time_limited: Container[Step]) -> dict[S
             outages[step] = Outage(len(retried), ATTEMPTS_MAX)
         elif retried and isinstance((end := attempts[len(retried)]).outcome, WorkflowFailed):
             name = end.outcome.name
-            # The step has a deadline, or so many attempts that some are not stored.
+            # The step is known to be limited by time, or has so many attempts that some are not stored.
             is_long = step in time_limited or end.number > end.attempt
             # It ended with the same error that it was retried for, so time has run out.
             is_last_in_time = is_long and name == retried[-1].outcome.name

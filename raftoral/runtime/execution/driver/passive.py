@@ -39,7 +39,7 @@ class PassiveExecutor(Executor):
     def applied(self, events: Sequence[execution.Event]) -> None:
         """Note which runs are live, and who owns them."""
         for run in (each.run for each in events if isinstance(each, _WITH_RUN)):
-            # An `unstarted` run only records that a start was refused, and has no code to execute.
+            # The start of an `unstarted` run was refused. Nothing executes it until some code accepts that start.
             if run.live and not run.unstarted:
                 self.evicted[run.id] = evicted_run(run.owner)
             else:
