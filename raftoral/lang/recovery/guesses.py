@@ -150,7 +150,7 @@ class UnexpectedToken:
         self.masked = mask_strings(text).replace(CLOSE, "}")
         self._span = Span(*_TOKEN.match(self.masked, at).span())  # type: ignore[union-attr]
         self._last = tokens[-1]
-        # The last six, newest first. The list starts with a dummy token, which has no kind.
+        # The last six tokens, newest first. ``tokens`` starts with a dummy, which has no kind and is left out.
         earlier = [token for token in tokens[:-7:-1] if token.kind]
         spans = [self._span, *(Span(token.start, token.end) for token in earlier)]
         self._recent = [
@@ -231,7 +231,8 @@ class UnexpectedToken:
                 if start <= self.at and end >= self._last.end:
                     yield Guess("RWF0005", message, Span(start, end), help=help_, safe=safe)
             elif start <= self._span.end and new != old:
-                # A rewrite has "…" where the author must supply a value. A placeholder makes that parse.
+                # A rewrite has "…" where the author must supply a value. A placeholder makes that parse: a number for
+                # the count of a `retry`, and otherwise a name.
                 gap = _PLACEHOLDERS["INT" if "retry" in new else "NAME"]
                 repaired = new if "…" in old else new.replace("…", gap)
                 yield Guess(
@@ -415,6 +416,7 @@ class UnexpectedToken:
 
     def _braces(self) -> Iterator[Guess]:
         """Locate a missing or extra ``}`` by the indentation, because the parser detects it only much later."""
+        # Positive if the file lacks a `}`, and negative if it has one too many.
         surplus = self.masked.count("{") - self.masked.count("}")
         if not surplus:
             return
@@ -425,6 +427,7 @@ class UnexpectedToken:
             char = self.masked[current.start : current.start + 1]
             is_first = "\n" in self.masked[end : current.start]
             indent = self._indent(current.start) if is_first else indent
+            # The innermost open `{`. At the top level, -1 makes every line count as indented deeper.
             start, outer = opened[-1] if opened else (0, -1)
             # A block's lines are indented deeper than the line that opens it. Only its `}` is level with that line.
             has_left_block = indent < outer if char == "}" else indent <= outer
@@ -456,6 +459,7 @@ class UnexpectedToken:
         symbol = self.masked[opening]
         message = f"this `{symbol}` is never closed"
         span, close = Span(opening, opening + 1), _PAIRS[symbol]
+        # Within one line, mirror the spacing: `{ a` gets ` }`, and `(a` gets `)`.
         if "\n" not in self.masked[opening:end]:
             edits = _edit(end, end, (" " if self.masked[opening + 1] == " " else "") + close)
             return Guess(
@@ -540,6 +544,7 @@ class UnexpectedToken:
     def _guess_insertions(self, span: Span, previous: Token, accepted: set[str]) -> Iterator[Guess]:
         """Yield a repair for each accepted symbol or keyword, inserted between ``previous`` and ``span``."""
         for new in _choices(accepted):
+            # A keyword goes to the start of the token's line. Anything else follows the previous token.
             if new.isalpha() and self._starts_line(span.start):
                 at, text = span.start, f"{new} "
             else:
@@ -608,6 +613,7 @@ class UnexpectedToken:
             not word or STATEMENT_START.match(self._text, self.at)
         )
         may_end_here = accepted & {"}", "$END"}
+        # Only `=` is allowed after a name that starts a statement; see the end of this method.
         follows_lone_name = accepted == {"="}
         if starts_anew and not may_end_here and not follows_lone_name:
             message = "this line is incomplete" if word else "unexpected end of file"
@@ -648,6 +654,8 @@ class UnexpectedToken:
         """Yield edits that blank out the statement, then each enclosing statement, up to the definition."""
         # The mistake may be in the line of the bad token, or in that of the token before it.
         for anchor in dict.fromkeys([self.at, self._last.start]):
+            # Go up line by line. ``deepest`` is the indentation of the last statement that was yielded, and 0 ends the
+            # search. It starts one higher, so that the anchor's own line counts.
             start, deepest = anchor, self._indent(anchor) + 1
             while deepest and start >= 0:
                 start, end = line_at(self.masked, start)
@@ -671,6 +679,7 @@ def _choices(accepted: set[str]) -> list[str]:
     is_field_start = {"let", "workflow"} <= accepted  # Only there are both of these words allowed.
     words = [] if is_field_start else sorted(accepted & keywords() - {"true", "false", "none"})
     symbols = [symbol for symbol in _SYMBOLS if symbol.replace("()", "(") in accepted]
+    # `let` is the first keyword to be tried.
     return symbols + sorted(words, key=lambda word: word != "let")
 
 
