@@ -32,6 +32,10 @@ Invariants:
 - If groups are added to the cluster, some ids *leave* an older group for a newer one. A message then follows its run's
   id to that group's lane. Messages to one run stay in order when they do
   (`raftoral.runtime.control.delivery.forwarding`).
+
+`SendQueues` has one `_SendQueue` for each group that this node leads, which assigns messages to lanes and marks them as
+done. `_Lane._send_batch` is one round of delivery. The second half of `_Lane` builds the commands. Much of it is for
+the children of a *retried* parent: a run that an operator has continued after its end, and that requests them again.
 """
 
 from __future__ import annotations
@@ -247,8 +251,8 @@ class _SendQueue:
         delay. Any other waits for the lane's next attempt.
         """
         run_id = send_queue.receiver_of(message)
-        # Groups were added, so an id may be in any group of a `chain`, oldest first. Otherwise it is in its founding
-        # group.
+        # Each id hashes to one of the groups that the cluster was founded with, its *founding group*. Once groups were
+        # added (`has_grown`), it may instead be in any group of its `chain`, which lists them oldest first.
         if self.routing.locator.has_grown:
             route = forwarding.route_of(self.routing, number, message)
             to = to or self._next_group(route, left)
@@ -452,10 +456,11 @@ class _Lane:
         # ``counts[0]`` is the number of groups that the cluster was founded with, so a higher number is an added group.
         if batch and locator.has_grown and self._to > locator.counts[0]:
             await self._drop_done(batch)
+        # Preparing makes a command of a message (`sent`), or finds that it needs none (`finished`). A message that is
+        # not ready yet is in neither list, and is queued again at the end.
         deliveries = await self._prepare_all(batch)
         sent = [each for each in deliveries if isinstance(each, Delivered)]
         finished = [each for each in deliveries if isinstance(each, _Finished)]
-        # Preparing has made a command of each message (`sent`), or has found that it needs none (`finished`).
         responses = await self._deliver([*map(self._with_target, sent)] if self.routes else sent)
         state = self._source.routing.state(self._source.group)
         # The number of the oldest pending start of each run. This reads the whole send queue, so do it only on demand.
@@ -472,7 +477,7 @@ class _Lane:
                 )
                 continue
             code = refusal_code(response)
-            # The run's id has left this group.
+            # The run's id has left this group, so the next batch looks up where the message must go.
             if code == heirs.MOVED and self._waiting[delivery.number] in self.routes:
                 self._unchecked[self._waiting[delivery.number]], self._has_seen_moved = None, True
                 del batch[delivery.number]  # It keeps its place until it is forwarded.
@@ -491,7 +496,9 @@ class _Lane:
             self._remove(each.number)
             self._source.rejections.pop(each.number, None)
             del batch[each.number]
-        # Queue the rest again. Those that can make progress at once count as new, and the others wait for a pause.
+        # Queue the rest again. Two kinds can make progress at once, and so count as new: a message whose preparation
+        # has just ended, and a rejected one, whose refusal `_prepare` then records. The others wait for the lane's next
+        # attempt.
         for number, message in batch.items():
             is_ready = self._source.preparation.is_ready(self._waiting[number], number)
             self._remove(number)
@@ -602,8 +609,9 @@ class _Lane:
                 command = await topic_events.prepare(self._source.asks, self._source.group, message)
                 return Delivered(self._source.group, number, low, command)
             case Say(command=command):
-                # Two kinds of command are completed here: a queue's permit for a run is put into its current form, and
-                # a child's result is decrypted for a parent that is not encrypted.
+                # Two kinds of command are rewritten here. A queue admits a run by a `Resume`, which would also lift a
+                # user's pause, so that becomes a `Grant`. And a child's result is decrypted for a parent that is not
+                # encrypted.
                 command = await self._source.asks.for_parent(queued_runs.as_grant(command))
                 return Delivered(self._source.group, number, low, command)
             case Begin():
@@ -617,7 +625,8 @@ class _Lane:
         # Whether a retried parent requests a child that it had started before. That child must not start from scratch.
         must_exist = earlier_children.must_exist(routing.state(self._source.group), begin)
         requested = begin.version
-        # A retried parent calls this child differently than before, so the start replaces the earlier child.
+        # A retried parent calls this child differently than before, so the start replaces the earlier child. If the
+        # call names a version (0 means the newest), prefer the one that the earlier child had last.
         if requested and earlier_children.has_other_call(routing.state(self._source.group), begin):
             requested = await self._version_of_replaced(begin)
         try:
@@ -656,7 +665,8 @@ class _Lane:
                 return await self._refuse(number, begin, children.held_queue_error(begin, holder))
             state = routing.state(self._source.group)
             start = await self._source.family.in_queue(start, begin, state)
-        # The parent was retried, and retries its failed child too. The `cut` says which of the child's events stay.
+        # The parent was retried, and so may retry a child that has not completed. The `cut` says which events of the
+        # child's history stay.
         if begin.policy in RETRYING_POLICIES:
             start = replace(start, cut=await self._source.cuts.child_plan(begin.run_id))
         start = self._with_ancestry(start, begin, must_exist=must_exist)
@@ -668,7 +678,8 @@ class _Lane:
         """Handle a `Begin` message whose start command cannot be built, because of ``error``."""
         version = await self._version_of(begin.run_id)
         if version and begin.policy == JOIN:
-            # An earlier delivery may have succeeded while another version was the newest.
+            # The run exists, and an ordinary start (`JOIN`) would only join it. An earlier delivery may have started it
+            # while another version was the newest.
             return _Finished(number)
         parked = parked_starts.command_for(begin, error, self._source.starts.rules())
         # No deployed version accepts the child yet. It is created all the same, as a *parked* run that waits for a
@@ -695,17 +706,21 @@ class _Lane:
         # A child must not use the idempotency keys whose work its parent's family has compensated.
         if (parent := children.parent_of(begin.parent)) and parent.path:
             start = replace(start, renewed_keys=renewed_keys.of_run(state, parent.id))
-        # The parent was retried. The child's group needs to know when, and with which generation (number of a history)
-        # a child starts that replaces an expired one.
+        # Any policy but `JOIN` comes from a retried parent. The child's group needs the time of that retry. A child
+        # that replaces an earlier one also starts at a higher *generation*, the number of its history, so that its
+        # idempotency keys differ even if the earlier child has expired.
         if begin.policy != JOIN:
             start = replace(
                 start,
                 first_generation=earlier_children.first_generation(state, begin),
                 retried_at=earlier_children.retry_time(state, begin),
             )
-        # An heir is a group that was added after the cluster's founding.
+        # An *heir* is a group that was added after the cluster's founding. A parent there cannot be that of a child
+        # which an old release has started without a lineage.
         if routing.locator.has_grown and self._source.group > routing.locator.counts[0]:
             start = replace(start, from_heir=True)
+        # These two help the receiver to tell a repeated request from another call: a digest of the input as the parent
+        # has sent it, and whether the step has made the same call before and after every retry.
         start = replace(
             start,
             sent=deduplication.start_digest((), begin.input),
@@ -779,8 +794,9 @@ def _may_be_lazy(message: Message | None) -> bool:
             return "/" in run_id and policy == JOIN and not then
         case Forward():
             return True
+        # The message reports the end of the run `about`, to its parent or to a run that has asked for it.
         case Say(about=about):
-            return "/" in about  # The message reports the end of a child.
+            return "/" in about
         case _:
             return True
 
