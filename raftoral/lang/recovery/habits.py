@@ -8,6 +8,9 @@ Earlier entries are preferred.
 A pattern is searched for in one line, without its indentation and comment, and with the contents of strings replaced by
 ``_``. So ``"_*"`` matches any string. Patterns may be broad, because a rewrite is suggested only if it improves the
 source. ``…`` in a rewrite is a placeholder for a value that the author must supply.
+
+`find_habits` does the search. After it come helpers and shared fragments of patterns, and then the two tables. Read an
+entry by its message and rewrite. A comment shows the mistaken source where the pattern is hard to read.
 """
 
 from __future__ import annotations
@@ -212,6 +215,7 @@ SYNTAX: Final = (
         help='create it with `raftoral schedules put NAME WORKFLOW --when "0 0 * * *"`',
         safe=True,
     ),
+    # "detail-type": string
     Habit(
         r'^(?:(?:record|error) +\w+ *\{.*?)?"_+" *: *(?:string|int|bool|decimal|json|list|map|[A-Z]\w*)\b[^,(]*$',
         "the name of a field cannot be quoted",
@@ -244,7 +248,7 @@ SYNTAX: Final = (
     Habit(r"(?:^|(?<= ))(?://+|--) ?(.*)", _COMMENT, r"# \1"),
     Habit(r"/\*+ *(.*?) *\*/$", _COMMENT, r"# \1", safe=True),
     Habit(r'\bf(?=")', "every string supports interpolation, without an `f` prefix", "", safe=True),
-    # 'text' or `text`. A quote after a letter other than `f` is taken for an apostrophe.
+    # 'text' or `text`. A quote after a lowercase letter other than `f` is taken for an apostrophe.
     Habit(r"(?:\bf)?(?<![a-eg-z])(['`])(.*?)\1", _QUOTES, lambda _, inside: _string(inside)),
     Habit(r"[“„‘«](.*?)[”“’»]", _QUOTES, _string, safe=True),
     Habit(
@@ -299,6 +303,7 @@ SYNTAX: Final = (
         "separate the shortest and the longest delay with `..`",
         "..",
     ),
+    # 15%, except after `jitter` or `tolerate`, or as in `15%x`
     Habit(
         r"(?<![\w.])(?<!jitter )(?<!tolerate )(\d+(?:\.\d+)?)%(?! *[\w(])",
         "`%` is the remainder operator; write a percentage as a decimal",
@@ -309,17 +314,20 @@ SYNTAX: Final = (
     Habit(r"(?<=\d),(?=\d\d?(?!\d))", "a decimal uses a point, not a comma", "."),
     Habit(rf"\b({_CLAUSES})(?=\d)", r"a space is missing after `\1`", r"\1 "),
     # Loops and conditionals
+    # As in `catch (A, B)` or `raises [A]`
     Habit(
         r"\b(on|raises|catch) *[\[(]([\w, ]*,[\w, ]*|\w+(?=\]))[\])]",
         "errors are listed without parentheses or brackets",
         r"\1 \2",
     ),
+    # Go's for i < n {
     Habit(
         _START + r"for +(?!.*(?:\bin\b|[;:]))([^{]*[<>=][^{]*?) *\{",
         "a loop with a condition uses `while`, and needs a bound",
         r"while \1 max … {",
     ),
     Habit(r"\bin +([\w.]*\w)\.\.([\w.]+)", "use `range` for a counting loop", r"in range(\1, \2)"),
+    # if done return x
     Habit(
         rf"^((?:\}} *)?(?:if|else|for|on|after|case|await)\b[^{{}}]*?)(?<!:) +((?:{_ACTS})\b(?!.*\{{$).*)",
         "a block needs braces, even for a single statement",
@@ -408,6 +416,7 @@ SYNTAX: Final = (
     _operator("===", "=="),
     _operator("!==|<>", "!="),
     Habit(r"\|\|", "concatenate strings and lists with `+`", "+"),
+    # `||` may also mean a default. So may Kotlin's `?:`.
     Habit(r"\|\||\?:", "use `??` for a default value", "??"),
     Habit(
         r"(\b(?:if|while|require|expect) [^{(]*)=([<>])",
@@ -479,6 +488,7 @@ SYNTAX: Final = (
         "there are no lambdas: functions are not values",
         '`[x.id for x in xs if x.ok]`, `sort(xs, by: "id")`, or a `for` loop',
     ),
+    # As in `f(amount = 5)`
     Habit(
         r"(?<!if )(?<!while )([({,] *|^)(\w+) *=(?![=>]) *",
         "a named argument or a key is followed by `:`",
@@ -491,6 +501,7 @@ SYNTAX: Final = (
         r"\1==",
         safe=True,
     ),
+    # a < b < c
     Habit(r"([<>]=? *)([\w.]+) *(?=[<>])", "comparisons cannot be chained", r"\1\2 and \2 "),
     Habit(
         _PATH + r" +(?i:between) +(\S+) +(?i:and)\b", "there is no `between`", r"\1 >= \2 and \1 <="
@@ -512,6 +523,7 @@ SYNTAX: Final = (
         _LIST,
         r"list<\1\2\3\4>",
     ),
+    # Dict[str, int], Map<string, int> or Go's map[string]int
     Habit(
         rf"\b(?:[Dd]ict|[Mm]ap|Record)[\[<]\w+(?:, *{_TYPE}[\]>]|\]{_TYPE})",
         "a map type is written `map<string, T>`",
@@ -609,6 +621,7 @@ SYNTAX: Final = (
     Habit(r"^signal(?= .*->)", "use `update` for a message with a response", "update"),
     Habit(r" *\bidempotent\b", "`idempotent` belongs in the declaration of an activity", ""),
     # Statements
+    # retry 3 except Declined
     Habit(
         r"(?<![\w.])(?:except|unless|on not|not on|never on)(?= [A-Z][\w, ]*(?!.*[{:]$))",
         "list errors that should not be retried after `never`",
@@ -691,6 +704,7 @@ SYNTAX: Final = (
     ),
     Habit(_BIND + r"(await +[\w.]+\([^,]*\))", "name the result with `as`", r"\2 as \1"),
     Habit(_BIND + r"send +(?=[\w.]+\()", "name the response after `send`", r"send \1 = "),
+    # As in `counter(id).add(1)`
     Habit(
         _START + r"(?:(?:signal|update) +)?(?=[\w.]+\([^()]+\)\.\w+\()",
         "a message to a run starts with `send`",
@@ -707,11 +721,13 @@ SYNTAX: Final = (
         r"\1 with none",
     ),
     Habit(_BIND + r"(await +\w+|race|parallel)", "name the result with `as`", r"\2 as \1"),
+    # compute f(x) as y
     Habit(
         _START + r"(compute|call|start) +([\w.]+\(" + _ARGS + r"\)) *(?:as|->|into) +(\w+)",
         "the name of the result comes first",
         r"\1 \4 = \2",
     ),
+    # return compute f(x)
     _advice(
         r"(?<=\S) *\b(?<!\{ )(?:compute|await|call) +([\w.]+)\(",
         "a step cannot be part of an expression",
@@ -843,7 +859,7 @@ SYNTAX: Final = (
     _word("null|nil|undefined", "none"),
 )
 
-# Each built-in function, and below each type, with a pattern for its names in other languages.
+# Built-in functions, and below them types, each with a pattern for its names in other languages.
 _FUNCTIONS: Final = {
     "len": "length|size|count",
     "text": "str|string|String|toString|to_string|format_duration",
@@ -936,6 +952,7 @@ MEANING: Final = (
     ),
     Habit(r'\["(_+)"\]|\.get\("(_+)"\)', "access a record field with a dot", r".\1\2"),
     Habit(r"\.get\(([^,()]*)\)", _INDEXED, r"[\1]"),
+    # m.get(k, default) as a whole value, and below inside an expression, where the rewrite needs parentheses
     Habit(
         _VALUE + _PATH + r"\.get\(([^,()]*), *([^()]*)\)" + _VALUE_END, _INDEXED, r"\1[\2] ?? \3"
     ),
@@ -993,6 +1010,7 @@ MEANING: Final = (
     # An ISO 8601 duration, such as PT5M
     Habit(r"\bP(\d+[DW])?(?:T(\w+))?\b", _DURATION, lambda days, time: (days + time).lower()),
     Habit(r"\b(sleep|after) (?!until)", "use `until` to wait for a timestamp", r"\1 until "),
+    # `if items {` for a list or a string, and below for an optional value
     Habit(
         r"\b(if|while|require) (not )?([\w.]+)(?= (?:\{|max|else))",
         "a condition must be a bool; there is no truthiness",
