@@ -25,6 +25,9 @@ Invariants:
 The file has four parts: delivering a message to a mailbox, receiving it from there, what a retry of an ended run does
 to its messages, and reading mailboxes for callers.
 
+A *retry* continues an ended run from an earlier point, in a new history. ``run.generation`` numbers those histories. A
+`restartable` run has had a message *with start*, which starts the run again if it has completed.
+
 The cluster's *format* is the version of what its nodes may write. A log entry of an older format must have the effect
 that it had then, so the code asks whether the entry ``supports`` a feature. Before format 4, commands do not set the
 fields of `_MessageRecord` after ``response``.
@@ -198,7 +201,8 @@ UPDATE: Final = _Kind("update", box=b"u", seen=b"j")
 def signal(context: CommandContext, command: commands.Signal) -> Result:
     """Add a signal to its mailbox, unless it is a duplicate."""
     run = get_run(context, command.run_id)
-    # Every hub is `restartable`, so that cheap test comes first.
+    # A topic's hub reads no mailbox, so refuse the signal. Messages with start keep a hub going, so it is
+    # `restartable`, and that cheap test comes first.
     if run.restartable and context.supports("topics") and topic_ids.is_hub(run.id, run.name):
         raise hub_error(run.id)
     signal_id = known_id(context, run.id, command.signal_id)
@@ -217,15 +221,17 @@ def signal(context: CommandContext, command: commands.Signal) -> Result:
     # The signal comes from an outbox, and counts as sent when its row was written.
     if command.written_at:
         seen = seen._replace(at=_time_of_row(context, run, command.written_at))
-    # Only the commands of early releases lack this flag.
+    # With `ordered`, the signal's position in the log orders it among the messages of other mailboxes. Only the
+    # commands of early releases lack this flag.
     if command.ordered:
         seen = seen._replace(log_index=context.index)
-        # The code may have returned because of that timer, with its end not yet committed. Note the position for
-        # `is_late`.
+        # The last event is a timeout, after which the code may have returned already, although the run's end is not
+        # committed yet. Note this position in the history, so that `is_late` can tell afterwards.
         if run.live and history.is_kind(runs.last_event(context.txn, run), TimerFired):
             seen = seen._replace(after_timer=(run.generation, run.length))
     _deliver(context, run, SIGNAL, seen, command.signal_id, command.payload)
-    # Only an outbox sets these two. Without them, the signal was sent directly.
+    # Only an outbox sets these two dates. A signal without them counts as sent directly, and leaves an alias by which
+    # its copy from an outbox is recognized as a duplicate (`known_id`).
     if not (command.written_at or command.sent_at):
         _add_alias(context, run.id, command.signal_id)
     return (
@@ -256,14 +262,15 @@ def known_id(context: CommandContext, run_id: RunId, signal_id: str) -> str:
         return signal_id
     digest, txn = topic_ids.event_id(signal_id), context.txn
     if txn.get(SIGNAL.seen_key(run_id, digest)) is not None:
-        other = digest  # This signal is direct, and its copy from the outbox has come first.
+        # This signal is direct, and its copy from the outbox has come first.
+        other = digest
     elif len(signal_id) == len(digest) and (direct := txn.get(_alias_key(run_id, signal_id))):
-        other = (
-            direct.decode()
-        )  # This signal is from the outbox, and its direct copy has come first.
+        # This signal's id is a digest, so it is from the outbox. Its direct copy has come first.
+        other = direct.decode()
     else:
         return signal_id
-    # A signal that has a record of its own keeps its id. An alias may also have outlived the record that it names.
+    # Use the other id only if this one has no record and the other still has. `forget_read_signals` deletes records,
+    # but leaves their aliases.
     is_own = txn.get(SIGNAL.seen_key(run_id, signal_id)) is not None
     return signal_id if is_own or SIGNAL.find(txn, run_id, other) is None else other
 
@@ -282,6 +289,8 @@ def forget_read_signals(txn: Transaction, run: Run) -> None:
     }
     for key, data in [*txn.scan(prefix)]:
         seen = _MessageRecord(*unpack_record(data))
+        # `last_read` has only the signals that the last history has read. In a run that restarts, any other signal was
+        # read by an earlier history, or is unread. Either way it keeps its id.
         if (seen.with_start or run.restartable) and key[len(prefix) :].decode() not in last_read:
             continue
         is_unread = txn.get(SIGNAL.mail_key(run_id, seen.name, seen.number)) is not None
@@ -337,6 +346,8 @@ def deliver_with_start(
     """
     signal_id = command.signal_id
     seen = SIGNAL.find(context.txn, run.id, signal_id)
+    # The same signal was sent without a start, and is still unread. With a start it can no longer be too late, so
+    # `after_timer` is cleared.
     if seen is not None and not seen.outlived:
         SIGNAL.put(context.txn, run.id, signal_id, seen._replace(after_timer=(), with_start=True))
         return
@@ -441,6 +452,7 @@ def deliver_update_with_start(
     """Add an update with start to a live run's mailbox, or mark the unread update that has its id as one."""
     update_id = command.update_id
     seen = UPDATE.find(context.txn, run.id, update_id)
+    # The same update was sent without a start, and still waits in its mailbox.
     if seen is not None and not seen.outlived and is_unread_update(context.txn, run.id, seen):
         UPDATE.put(context.txn, run.id, update_id, seen._replace(with_start=True))
         return
@@ -517,13 +529,13 @@ def _deliver(
     check_key(name)
     if len(mail_id) > ID_LENGTH_MAX:
         raise UsageError(f"the id of a {kind.noun} has at most {ID_LENGTH_MAX} characters")
-    # An update with digests has had its payload checked by `_payload_digests`. It must be decoded again only if the run
-    # is encrypted, or the payload may be (*sealed*).
+    # Check the payload. `_payload_digests` has validated that of an update with digests, which leaves only its
+    # encryption to check: if the run is encrypted, or the payload may be (*sealed*).
     if not seen.digests or run.encrypted or may_be_sealed(payload):
         packed = kept_packed(context, payload)
         value = packed or unpack_canonical(payload, f"the payload of a {kind.noun}")
-        # A payload must be encrypted exactly if its run is. An ended, plain run is exempt: only a retry reads its mail,
-        # and that retry encrypts the run.
+        # `check_sealed` refuses an encrypted payload for a plain run, and as a rule the reverse too. But an ended,
+        # plain run may get an encrypted event: only a retry can read it, and a retry can encrypt the run.
         if run.live or run.encrypted or not context.supports("whole_encryption"):
             check_sealed(run, value)
     check_size_for(context.txn, run, payload, f"the payload of a {kind.noun}")
@@ -538,10 +550,12 @@ def _deliver(
     if len(payload) > VALUE_BYTES_MAX:
         _count_large(context.txn, run, [mailbox_name(kind, name), number, len(payload)], bounded)
     context.txn.put(count_key, keyspace.u64(number + 1))
+    # A row of an outbox and an event may bring their own time. Any other message gets that of this log entry.
     at = seen.at or (context.log_time if context.supports("ordered_inlets") else 0)
     kind.put(context.txn, run.id, mail_id, seen._replace(number=number, at=at))
     context.txn.put(kind.mail_key(run.id, name, number), pack_record([mail_id, payload]))
-    # Have the owner look at the mailbox. An ended run, which only an event can reach, has nobody to wake.
+    # Have the owner look at the mailbox. An ended run has nobody to wake; only an event, which is delivered without
+    # `needs_live`, gets here for such a run.
     if needs_live or run.live:
         idle_runs.wake(context.txn, run)
         context.events.append(Signalled(run.id, name, len(payload) > VALUE_BYTES_MAX))
@@ -579,6 +593,7 @@ def _oldest_number(reader: Reader, run_id: RunId, kind: _Kind, name: str, end: i
 def receive_signal(context: CommandContext, run: Run, event: SignalReceived) -> None:
     """Remove a received signal from its mailbox; refuse unless it is the oldest."""
     seen = _remove_oldest(context.txn, run, SIGNAL, event.signal_id, event.value)
+    # The signal is a topic's event, and its hub wants to know that it was read. The send queue delivers that receipt.
     if seen.receipt_to:
         receipt = EventRead(RunId(seen.receipt_to), event.signal_id)
         send_queue.post(context, send_queue.Say(seen.receipt_to, receipt.encode()))
@@ -610,7 +625,8 @@ def store_response(
     )
     if not seen.accepted or seen.response is None:
         conclude_update(context, run, update_id, seen._replace(ok=ok, response=data, unanswered=""))
-    # A stored response never changes, since its sender may have acted on it. Only warn if the new one differs.
+    # The code has accepted this update, and had responded before the run was retried. That response stays, since the
+    # sender may have acted on it. Only warn if the new one differs.
     elif ok != seen.ok or (ok and payload_digest(data) != payload_digest(seen.response)):
         text = (
             f"update {seen.name} ({update_id}) has another outcome after the retry, but its sender "
@@ -711,12 +727,13 @@ def _is_oldest(reader: Reader, run: Run, prefix: bytes, mail_id: str, value: Val
     """Return whether the first message of a mailbox has this id and value. It compares bytes, since ``True == 1``."""
     for _, data in reader.scan(prefix):
         oldest_id, payload = unpack_record(data)
-        # The run became encrypted after this plain message had arrived. The owner has encrypted the payload for its
-        # event, so only the ids can be compared.
+        # `was_plain` means that the run became encrypted during its life, and this payload is plain. The owner has
+        # encrypted it for the history's event, so only the ids can be compared.
         if run.was_plain and history.sealed_in(unpack_value(payload)) is None:
             return bool(oldest_id == mail_id)
         one = history.pack_pair(oldest_id, Encoded(payload))
         other = history.pack_pair(mail_id, value)
+        # Equal values may still differ in their type tags or their ciphertext, which `normalize_packed` removes.
         return one == other or normalize_packed(one) == normalize_packed(other)
     return False
 
@@ -728,7 +745,8 @@ def mailbox_name(kind: _Kind, name: str) -> str:
 
 def is_empty(reader: Reader, run_id: RunId, mailbox: str) -> bool:
     """Return whether the mailbox with this `mailbox_name` has no message."""
-    # The unread result of a callback counts as the only message of a mailbox of its own.
+    # A callback is a step that an outside system completes. Its unread result counts as the only message of a mailbox
+    # of its own.
     if mailbox.startswith(callback_results.MAILBOX):
         return oldest_arrival(reader, run_id, mailbox) is None
     box, _, name = mailbox.partition("/")
@@ -805,8 +823,8 @@ def refuse_updates(txn: Transaction, run_id: RunId, *, of_any_format: bool) -> N
     Updates stored before format 4 stay in their mailboxes, unless ``of_any_format`` is set.
     """
     for update_id, seen in [*UPDATE.pending(txn, run_id)]:
-        # An update that was received before an earlier retry may be in its mailbox again, and stays. One from before
-        # format 4 has no `log_index`.
+        # An update that was answered (`ok`) or `accepted` is in its mailbox only because an earlier retry has put it
+        # back, and it stays. An update from before format 4 has no `log_index`.
         if seen.ok is None and not seen.accepted and (seen.log_index or of_any_format):
             txn.delete(UPDATE.mail_key(run_id, seen.name, seen.number))
             UPDATE.put(txn, run_id, update_id, seen._replace(outlived=True))
@@ -851,14 +869,15 @@ def restore(
             "be taken again; fork anew, before it was taken"
         )
     if seen.accepted:
-        # An accepted update returns even if the code refused it later. Otherwise newer updates would reach other waits,
-        # and repeat their steps. Only a rejection by its handler keeps it out.
+        # An accepted update goes back into its mailbox, even if the code has refused it later. Otherwise the next
+        # update would reach the wait that had taken this one, and so on, and their steps would be repeated. It stays
+        # out only if the dropped event is a rejection by its handler.
         if isinstance(event, history.UpdateAnswered) and not event.ok:
             return
     # The message is from before format 4. Its record is reset, so an update loses its response.
     elif not (seen.log_index or of_any_format):
         kind.put(txn, run_id, mail_id, _MessageRecord(seen.name, seen.number))
-    # Its handler has rejected it, and the sender has heard that.
+    # The update's handler has rejected it, and a refused update stays refused.
     elif seen.ok is False:
         return
     payload = pack(event.value, floats=True, bytes_max=EVENT_BYTES_MAX)
@@ -871,6 +890,7 @@ def has_leftovers(reader: Reader, run_id: RunId) -> bool:
     prefix = keyspace.run_prefix(run_id)
     boxes = (SIGNAL.box + b"/", UPDATE.box + b"/", callback_results.SECTION)
     sections = (*(prefix + each for each in boxes), _aside_prefix(run_id))
+    # One scan covers all four sections: it starts at the first of them in key order.
     for key, _ in reader.scan(prefix, min(sections)):  # noqa: SIM110 - `any` costs a call per key
         if key.startswith(sections):
             return True
@@ -943,7 +963,9 @@ def is_late(reader: Reader, run: Run, signal_id: str) -> bool:
     seen = SIGNAL.find(reader, run.id, signal_id) if is_completed or run.restartable else None
     if seen is None or not seen.after_timer:
         return False
-    # If the run has left that history, `refuse_late_signals` has recorded whether the signal was late.
+    # `after_timer` is a position in the history that the signal arrived in. That history decides only if it is still
+    # the current one, and has completed. If the run was restarted instead, `refuse_late_signals` has set `outlived` on
+    # each late signal.
     generation, length = seen.after_timer
     if not is_completed or generation != run.generation:
         return seen.outlived
