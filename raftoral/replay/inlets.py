@@ -30,6 +30,8 @@ class Inlet(NamedTuple):
     """Whether ``name`` is a pattern, such as ``withdraw-*`` for ``f"withdraw-{claim}"``."""
     is_doubtful: bool = False
     """Whether this stands for an effect that is not known to be a wait at all, such as a method of a step's result."""
+    is_failing: bool = False
+    """Whether the branch can raise after this wait, which ends a `Parallel` without the messages of its other waits."""
     others: frozenset[Inlet] = frozenset()
     """The inlets of other waits. A name that one of them takes does not match this pattern."""
 

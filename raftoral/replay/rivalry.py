@@ -217,14 +217,15 @@ def _ahead_in(join: Join) -> set[Inlet]:
     busy = [each for each in join.branches.values() if isinstance(each.blocked, (*_WORK, Join))]
     if _is_contest(join):
         return {inlet for each in busy for inlet in _ahead_of(each)}
-    # The group needs all its branches. If one already waits for a timer or a message, no earlier message can end it.
-    if len(busy) < len(join.branches):
-        return set()
+    # The group needs all its branches, unless one of them fails.
     ahead = [(each, _ahead_of(each)) for each in busy]
+    failing = {inlet for _, its in ahead for inlet in its if inlet.is_failing}
+    if len(busy) < len(join.branches):
+        return failing  # A branch already waits for a timer, or for a message that has not come.
     # The inlets of each branch that cannot end without a message. One of those branches can stand for the group.
     needed = tuple((*its,) for each, its in ahead if _needs_message(each))
     inlets = needed[0] if needed else [inlet for _, its in ahead for inlet in its]
-    return {each._replace(beside=(*each.beside, *needed[1:])) for each in inlets}
+    return failing | {each._replace(beside=(*each.beside, *needed[1:])) for each in inlets}
 
 
 def _needs_message(branch: Branch) -> bool:
@@ -248,7 +249,7 @@ def _deciding(branch: Branch) -> Messages:
         return NO_MESSAGES
     if join.stopping:
         # `reacts_to` has the messages that the winner has read since it last waited for anything else.
-        messages = join.reacts_to if join.has_winner else NO_MESSAGES
+        messages = join.reacts_to if join.decided else NO_MESSAGES
     else:
         inner = [*map(_deciding, join.branches.values())]
         can_end = _is_contest(join) or (all(inner) and join.started == join.size)

@@ -13,6 +13,7 @@ those waits into *inlets*: the signals, updates and callbacks from which they ge
 
 from __future__ import annotations
 
+from itertools import takewhile
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.lang.evaluate import nodes
@@ -99,6 +100,8 @@ def _at_end(block: nodes.Block) -> Iterator[object]:
                 ends = [(each.body, [*_at_end(each.body)]) for each in branches]
                 needed = [waits for body, waits in ends if _ends_with_wait(body)]
                 yield _Together([wait for _, waits in ends for wait in waits], needed)
+                # The failure of one branch ends the group, whatever the others still wait for.
+                yield from (wait for body, waits in ends if _may_fail(body) for wait in waits)
             case _:
                 pass
         for inner in _blocks(statement):
@@ -107,10 +110,20 @@ def _at_end(block: nodes.Block) -> Iterator[object]:
             return
 
 
+def _may_fail(block: nodes.Block) -> bool:
+    """Return whether a block has a `fail` or a `require` after its last statement that blocks."""
+    last = takewhile(_may_pass, reversed(block))
+    return any(isinstance(it, nodes.Fail | nodes.Require) for each in last for it in parts(each))
+
+
 def _ends_with_wait(block: nodes.Block) -> bool:
     """Return whether a block surely needs a message: it cannot leave before its last wait, which has no timeout."""
     blocking = [n for n, each in enumerate(block) if not _may_pass(each)]
-    if not blocking or any(map(_has_exit, block[: blocking[-1]])):
+    # A `give` in an inner `parallel` ends only its own branch there.
+    before = (
+        each for each in block[: max(blocking, default=0)] if not isinstance(each, nodes.Parallel)
+    )
+    if not blocking or any(map(_has_exit, before)):
         return False
     match last := block[blocking[-1]]:
         case nodes.Race(arms=arms):

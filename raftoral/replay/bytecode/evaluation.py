@@ -275,7 +275,7 @@ class Evaluator:
                 if _Effect.INSTANT not in effects or self._finds_all:
                     continue
             # After a caught exception, such as a step's, the generator can end without the waits that would follow.
-            if n in function.catches:
+            if n in function.catches or (n in function.exits and self._may_suppress(scope)):
                 found[n] = {_Effect.STEP}
             previous = function.previous.get(n, ())
             # The walk has come back to where the generator is now, without meeting a wait.
@@ -283,6 +283,11 @@ class Evaluator:
             todo += (earlier := ahead.intersection(previous) - seen)
             seen |= earlier
         return found, may_pass
+
+    def _may_suppress(self, scope: Scope) -> bool:
+        """Return whether a `with` in a function may swallow an exception. Our own managers, such as `scope`, do not."""
+        # A call of one of our functions has the value `STEP`.
+        return any(each is not _Effect.STEP for each in self._all(scope.function.managers, scope))
 
     def _yielded(self, scope: Scope, n: int) -> set[Inlet | _Effect]:
         # Our own generators, such as a saga's, wait for a message only in the application's code that they call.
@@ -551,6 +556,8 @@ class Evaluator:
         if not scope.code.co_flags & CO_GENERATOR:
             return self._all(function.returns.values(), scope)
         effects, may_pass = self._last_effects(scope, [*function.returns, *function.raises])
+        if function.raises and not self._finds_all:
+            effects |= failing(self.ending(scope, function.raises).inlets)
         return [*effects, *([_Effect.INSTANT] if may_pass else [])] or [_Effect.STEP]
 
     def _create_effect(self, kind: Any, call: Call, scope: Scope) -> Iterable[Inlet | _Effect]:
@@ -649,6 +656,11 @@ def _plain_effect(kind: type[Effect[Any]]) -> Iterable[Inlet | _Effect]:
     return [_Effect.INSTANT if kind in _INSTANT_EFFECTS else _Effect.STEP]
 
 
+def failing(inlets: Iterable[Inlet]) -> set[Inlet]:
+    """Mark the inlets of waits that can be followed by a `raise`."""
+    return {each._replace(is_failing=True) for each in inlets}
+
+
 def _in_parallel(
     effects: set[Inlet | _Effect], branches: list[set[Inlet | _Effect]]
 ) -> Iterator[Inlet | _Effect]:
@@ -657,7 +669,9 @@ def _in_parallel(
     # A branch that can also end without a message needs none.
     needed = [(*its,) for its, each in zip(inlets, branches, strict=True) if len(its) == len(each)]
     for each in effects:
-        if isinstance(each, Inlet):
+        if isinstance(each, Inlet) and each.is_failing:
+            yield each  # The error of one branch ends the group.
+        elif isinstance(each, Inlet):
             # `beside` lists, for each branch that needs a message, the inlets at which it may get one.
             yield each._replace(beside=(*each.beside, *needed))
         elif not needed:

@@ -165,8 +165,13 @@ class Function:
         self.returns: dict[int, Expression] = {}
         self.raises: set[int] = set()
         self.calls: dict[int, Call] = {}
-        self.catches = {n for n, each in enumerate(self._all) if each.opname == "PUSH_EXC_INFO"}
-        """The instructions at which an exception enters an `except`, a `finally` or the exit of a `with`."""
+        entries = {n for n, each in enumerate(self._all) if each.opname == "PUSH_EXC_INFO"}
+        self.exits = {n for n in entries if self._all[n + 1].opname == "WITH_EXCEPT_START"}
+        """The instructions at which an exception reaches the exit of a `with`."""
+        self.catches = entries - self.exits
+        """The instructions at which an exception enters an `except` or a `finally`."""
+        self.managers: list[Expression] = []
+        """The context manager of each `with`."""
         self.assignments: dict[str, list[Assignment]] = {}
         """The assignments to each variable, by its name. Those to ``x.wait``, for any ``x``, are under ``".wait"``."""
         self.borrowers: dict[str, list[Assignment]] = {}
@@ -317,6 +322,8 @@ class Function:
                 self.returns[n] = stack[-1]
             case "RAISE_VARARGS":
                 self.raises.add(n)
+            case "LOAD_SPECIAL" if self._all[n].argrepr == "__exit__":
+                self.managers.append(stack[-1])
             case "STORE_ATTR":
                 name = f".{self._all[n].argval}"
                 self.assignments.setdefault(name, []).append(Assignment(n, stack[-2]))

@@ -21,7 +21,7 @@ from types import GeneratorType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
-from raftoral.replay.bytecode.evaluation import Evaluator, Scope
+from raftoral.replay.bytecode.evaluation import Evaluator, Scope, failing
 from raftoral.replay.bytecode.reach import reachable_waits
 from raftoral.replay.inlets import ANY_TEXT, Inlet
 
@@ -100,7 +100,7 @@ def last_inlets(generator: object, inner: Iterable[Inlet] = ()) -> set[Inlet]:
         before_raise |= raising.inlets | (before_return if raising.may_pass else set())
         # If this frame must wait again before it returns, the waits of the frames inside it are not last.
         before_return = returning.inlets | (before_return if returning.may_pass else set())
-    return before_return | before_raise
+    return before_return | failing(before_raise)
 
 
 def may_end_at_once(generator: object) -> bool:
@@ -110,7 +110,7 @@ def may_end_at_once(generator: object) -> bool:
             scopes.last()
         )  # A language states its last waits, but not which of them is running.
     current = Inlet("current", "")
-    return current in last_inlets(generator, {current})
+    return any(each.kind == current.kind for each in last_inlets(generator, {current}))
 
 
 def needs_message(generator: object) -> bool:

@@ -304,6 +304,7 @@ async def test_a_message_waits_for_a_busy_branch_of_rwf(wait):
     [
         ("await confirm", ["withdraw", "confirm"], "branch"),
         ("await confirm", ["withdraw"], "rival"),
+        ("await confirm\n require 1 < 2 else Broken()", ["withdraw"], "rival"),
         ("race {\n on confirm { }\n on stop { }\n }", ["withdraw"], "rival"),
         ("if 1 < 2 { give 1 }\n await confirm", ["withdraw"], "branch"),
     ],

@@ -10,7 +10,18 @@ import operator
 
 import pytest
 
-from raftoral import Compute, Parallel, Race, ReceiveSignal, Registry, Sleep, activity, durable
+from raftoral import (
+    Compute,
+    Parallel,
+    Race,
+    ReceiveSignal,
+    Registry,
+    Sleep,
+    WorkflowFailed,
+    activity,
+    durable,
+    scope,
+)
 from raftoral.replay.effects.base import Effect
 from tests.runtime.control.test_order import started, virtual, virtual_node, work
 
@@ -152,6 +163,28 @@ def confirm_unless_small():
         yield from confirm_if_large()
 
 
+def scoped(name):
+    with scope(name):
+        yield from remind_then(name)
+
+
+def refuse_after_withdrawal():
+    yield from remind_then("withdraw")
+    raise WorkflowFailed("Withdrawn")
+
+
+def both_unless_refused():
+    try:
+        yield from Parallel(None, refuse_after_withdrawal(), remind_then("other"))
+    except WorkflowFailed:
+        return
+
+
+def later(flow):
+    yield from ship()
+    yield from flow
+
+
 def withdrawable():
     yield from Race(None, ReceiveSignal("withdraw"), ship())
 
@@ -174,6 +207,9 @@ GROUPS = {
         lambda: Parallel(None, remind_then("withdraw"), confirm_unless_small()),
         "busy",
     ),
+    "parallel of scopes": (lambda: Parallel(None, scoped("withdraw"), scoped("other")), "approved"),
+    "parallel that fails": (both_unless_refused, "busy"),
+    "later parallel that fails": (lambda: later(both_unless_refused()), "busy"),
     "race before a step": (then_ship, "approved"),
     "parallel": (lambda: Parallel(None, remind_then("withdraw"), ship()), "busy"),
     "parallel that needs more": (
@@ -198,7 +234,7 @@ async def test_an_earlier_signal_counts_inside_a_running_group(group):
         await node.signal("r", "withdraw")
         await node.signal("r", "approve")
         winner = GROUPS[group][1]
-        view = await node.reaches("r", "completed", 30 if winner == "busy" else 8)
+        view = await node.reaches("r", "completed", 50 if winner == "busy" else 8)
         assert view.result == winner
 
 
