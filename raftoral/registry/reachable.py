@@ -194,13 +194,12 @@ class _Walk:
     def _compound(self, node: ast.stmt, frame: _Frame) -> bool:
         """Visit all parts of a statement, each of which may run any number of times."""
         if isinstance(node, ast.Try):
-            body, orelse, cleanup = (
-                self._branch(each, frame) for each in (node.body, node.orelse, node.finalbody)
-            )
-            handlers = [self._branch(each.body, frame) for each in node.handlers]
-            # Each of these values says whether control never reaches the end of its block. The whole statement is left
-            # if `finally` is, or if both the normal path and every handler are.
-            return cleanup or ((body or orelse) and all(handlers))
+            body_leaves = self._branch(node.body, frame)
+            else_leaves = self._branch(node.orelse, frame)
+            finally_leaves = self._branch(node.finalbody, frame)
+            handlers_leave = [self._branch(each.body, frame) for each in node.handlers]
+            # Control never gets past the statement if `finally` leaves, or if the normal path and every handler do.
+            return finally_leaves or ((body_leaves or else_leaves) and all(handlers_leave))
         self._children(node, frame)
         # Control gets past `while True` only by a `break`.
         if isinstance(node, ast.While) and isinstance(node.test, ast.Constant) and node.test.value:
@@ -226,7 +225,7 @@ class _Walk:
         """Return whether a pattern matches a number, or None if that is unknown."""
         match pattern:
             # `case _`
-            case ast.MatchAs(None, None):
+            case ast.MatchAs(pattern=None, name=None):
                 return True
             case ast.MatchValue(node) if isinstance(value := self._value(node, frame), int):
                 return subject == value
@@ -271,7 +270,7 @@ class _Walk:
             case ast.JoinedStr(parts):
                 return _joined([self._value(each, frame) for each in parts])
             # A field of an f-string, without a conversion such as `!r` and without a format.
-            case ast.FormattedValue(value, -1, None):
+            case ast.FormattedValue(value, conversion=-1, format_spec=None):
                 return self._value(value, frame)
             case ast.BinOp(left, ast.Add(), right):
                 return _joined([self._value(left, frame), self._value(right, frame)])
@@ -423,7 +422,8 @@ def _filled(template: Any, style: str) -> Any:
 def _arguments(call: ast.Call, callee: Function) -> dict[str, ast.expr] | None:
     """Return the arguments by parameter, or None unless this is a direct call of an undecorated function."""
     node = callee.node
-    is_direct = getattr(call.func, "id", getattr(call.func, "attr", "")) == node.name
+    called_name = getattr(call.func, "id", getattr(call.func, "attr", ""))
+    is_direct = called_name == node.name
     has_star = any(isinstance(each, ast.Starred) for each in call.args)
     # `owner` is the class of a method, whose arguments may be shifted by `self`.
     if not is_direct or has_star or callee.owner is not None or node.decorator_list:

@@ -103,9 +103,11 @@ def lacked_key(failure: Failure | None) -> bool:
     A failure without a note on the key, such as that of an attempt that was only refused, gives False.
     """
     details = failure_details(failure) if failure else {}
+    if HAS_READ_KEY in details:
+        return not details[HAS_READ_KEY]
     # Release 2.0 did not note whether the key was read. It only noted which declaration would have allowed a retry. If
     # that was `idempotent=True` (`ALWAYS`), assume that the key was not read.
-    return not details.get(HAS_READ_KEY, details.get(MISSING_REPETITION) != Repetition.ALWAYS)
+    return bool(details.get(MISSING_REPETITION) == Repetition.ALWAYS)
 
 
 # ------------------------------------------------------------------ cancelling
@@ -213,7 +215,8 @@ def is_cut_off(
     if wait.is_held or wait.since >= end.length or wait.path in end.spared:
         return False
     # Its next attempt was not due yet, or an operator has decided that it gets none.
-    if (wait.not_before or 0) > end.at or (wait.verdict and wait.verdict.verdict != "again"):
+    was_not_due = (wait.not_before or 0) > end.at
+    if was_not_due or (wait.verdict and wait.verdict.verdict != "again"):
         return False
     # An `at_most_once` step records each start in the history, and a queued step its first one. `claimed_attempt` and
     # `claimed_at` are the number and the position of the last such record.
@@ -222,5 +225,6 @@ def is_cut_off(
     if is_queued:
         return wait.claimed_at is not None and wait.claimed_at < end.length
     earlier = [each for each in pauses if each < end.length]
-    is_paused_throughout = len(earlier) % 2 == 1 and earlier[-1] <= wait.since
+    was_paused_at_end = len(earlier) % 2 == 1
+    is_paused_throughout = was_paused_at_end and earlier[-1] <= wait.since
     return not is_paused_throughout

@@ -88,13 +88,14 @@ def awaited_of(wait: w.Wait, line: int, notation: Notation) -> Awaited:
 
 def timeouts(steps: Sequence[Awaited], notation: Notation) -> dict[str, Awaited]:
     """Return the timers that act as timeouts for other pending steps, keyed by race path."""
-    timers = (each for each in steps if each.kind == "sleep" and notation.is_timeout(each.path))
-    return {
-        race: timer
-        for timer in timers
-        for race in [_enclosing_group(timer.path)]
-        if any(each is not timer and each.path.startswith(f"{race}/") for each in steps)
-    }
+    found: dict[str, Awaited] = {}
+    for timer in steps:
+        if timer.kind == "sleep" and notation.is_timeout(timer.path):
+            race = _enclosing_group(timer.path)
+            # A timer that is the only pending step of its race limits nothing, and is shown as a sleep.
+            if any(each is not timer and each.path.startswith(f"{race}/") for each in steps):
+                found[race] = timer
+    return found
 
 
 def waits_in_source(steps: Sequence[Awaited], notation: Notation) -> list[Waiting]:
@@ -105,8 +106,11 @@ def waits_in_source(steps: Sequence[Awaited], notation: Notation) -> list[Waitin
         # The outermost race with a timeout, since its limit applies to everything inside it.
         race = min((each for each in limits if step.path.startswith(f"{each}/")), default="")
         # The arms of an unnamed race without a timeout form one entry too.
-        if not race and _enclosing_group(step.path).rpartition("/")[2].startswith("race#"):
-            race = _enclosing_group(step.path)
+        if not race:
+            group = _enclosing_group(step.path)
+            _, _, group_name = group.rpartition("/")
+            if group_name.startswith("race#"):
+                race = group
         groups.setdefault(race or step.path, []).append(step)
     return [
         Waiting(_race_text(race, members, limits.get(race), notation), [s.path for s in members])
@@ -133,7 +137,8 @@ def _race_text(race: str, steps: list[Awaited], timer: Awaited | None, notation:
     arms: dict[str, list[Awaited]] = {}
     for step in steps:
         if step is not timer:
-            arms.setdefault(step.path.removeprefix(f"{race}/").partition("/")[0], []).append(step)
+            arm_name, _, _ = step.path.removeprefix(f"{race}/").partition("/")
+            arms.setdefault(arm_name, []).append(step)
     if len(arms) == 1 and timer is None:
         # List the steps directly. `waiting_text` would group them into this same race again, and recurse forever.
         return "; ".join(_count_duplicates(map(_step_text, steps)))
@@ -149,17 +154,20 @@ def _race_text(race: str, steps: list[Awaited], timer: Awaited | None, notation:
 
 
 def _step_text(step: Awaited) -> str:
-    line, key = f" (line {step.line})" if step.line else "", step.path.rpartition("/")[2]
+    line = f" (line {step.line})" if step.line else ""
     if step.kind == "sleep":
         until = f" until {text_of(instant_of(step.due))}" if step.due else ""
-        return f"sleep{f' {text_of(span_of(step.span_ms))}' if step.span_ms else until}{line}"
+        length = f" {text_of(span_of(step.span_ms))}" if step.span_ms else until
+        return f"sleep{length}{line}"
     # A compensation undoes an earlier step. Its path is that step's, with this prefix.
     if step.path.startswith(UNDO):
         return f"compensation {step.name}{line}"
     # The key of an unnamed step is a number, as in `compute#0`, and is not shown. The key of a named step is shown if
     # it differs from the name of the activity or workflow: `compute pay = charge(100)`.
+    _, _, key = step.path.rpartition("/")
+    callee, _, _ = step.name.partition("(")
     is_named = step.kind in ("compute", "call") and "#" not in key
-    if is_named and key != step.name.partition("(")[0]:
+    if is_named and key != callee:
         return f"{step.kind} {key} = {step.name}{line}"
     limit = limit_text(step) if step.kind == "signal" else ""
     return f"{step.kind} {step.name}{line}{limit}"

@@ -76,7 +76,8 @@ def add_groups(txn: Transaction, count: int) -> tuple[Result, Sequence[Event]]:
     _put_groups(txn, voters)
     added_groups.add(txn, voters)
     # The in-memory nodes, which never vote, become learners in some of the new groups.
-    for node_id in sorted({*management.staying_nodes(txn)}.difference(management.may_vote(txn))):
+    non_voters = {*management.staying_nodes(txn)}.difference(management.may_vote(txn))
+    for node_id in sorted(non_voters):
         _assign_learner_groups(txn, node_id, added)
     return ok_result(), (TopologyChanged(),)
 
@@ -191,8 +192,9 @@ def _assign_learner_groups(txn: Transaction, node_id: NodeId, among: Collection[
     It joins as many groups as it would if replicas were spread evenly over all nodes.
     """
     by_group = {group: management.learners(txn).get(group, []) for group in among}
+    all_replicas = management.replicas(txn) * len(by_group)
     # This division rounds up.
-    share = -(-management.replicas(txn) * len(by_group) // len(management.staying_nodes(txn)))
+    share = -(-all_replicas // len(management.staying_nodes(txn)))
     for group in sorted(by_group, key=lambda each: (len(by_group[each]), each))[:share]:
         txn.put(b"l/" + group.to_bytes(4, "big"), pack_record([*by_group[group], node_id]))
 
@@ -216,11 +218,9 @@ def _put_groups(txn: Transaction, targets: dict[GroupId, list[NodeId]]) -> None:
         for prefix in (b"l/", b"w/", b"o/"):
             _drop_members(txn, prefix, group, members)
         # The member that the group was growing by is no longer wanted.
-        if management.incoming_node(txn, group) not in (
-            NO_NODE,
-            *members,
-            *management.members_of(txn, b"l/", group),
-        ):
+        incoming = management.incoming_node(txn, group)
+        learners = management.members_of(txn, b"l/", group)
+        if incoming not in (NO_NODE, *members, *learners):
             txn.delete(b"i/" + group.to_bytes(4, "big"))
 
 
@@ -279,11 +279,11 @@ def move_member(txn: Transaction, move: commands.MoveMember) -> tuple[Result, Se
     )
     # A move to a node that was just moved out reverts that move, so it need not wait until the group is stable.
     is_stable = move.group in management.stable_groups(txn)
-    is_changing = not is_stable and move.into not in management.moved_out_nodes(txn, move.group)
+    must_wait = not is_stable and move.into not in management.moved_out_nodes(txn, move.group)
     # A move without ``out`` grows the group, and one without ``into`` shrinks it.
     may_leave = move.out in members if move.out else management.may_grow(txn, members)
     may_join = is_eligible if move.into else management.may_shrink(txn, members)
-    if not may_leave or not may_join or is_changing:
+    if not may_leave or not may_join or must_wait:
         return refused_result("stale", f"group {move.group} has changed, or is changing"), ()
     after = [each for each in (*members, move.into) if each not in (move.out, NO_NODE)]
     _put_groups(txn, {move.group: after})

@@ -228,13 +228,14 @@ def record_pins(context: CommandContext, run: Run, events: Sequence[Event], cut:
             txn.delete(keyspace.pinned_step_key(run.id, path))
             if record := find(txn, run.id, path):
                 put(context, run, path, record._replace(answer=b""))
-    for path in sorted({*cut.cleanup, *(path_of(events[at]) for at in cut.causes)}):
+    repeated = {*cut.cleanup, *(path_of(events[at]) for at in cut.causes)}
+    for path in sorted(repeated):
         txn.delete(keyspace.pinned_step_key(run.id, path))
         # The step runs again, so what its saga had found out about it, or undone, no longer applies.
-        for resolution in f"{UNDO}{path}", f"{UNDO}{path}{OUTCOME}":
-            if _has_pin(txn, run, resolution):
-                txn.delete(keyspace.pinned_step_key(run.id, resolution))
-                txn.delete(keyspace.dropped_step_key(run.id, resolution))
+        for saga_step in f"{UNDO}{path}", f"{UNDO}{path}{OUTCOME}":
+            if _has_pin(txn, run, saga_step):
+                txn.delete(keyspace.pinned_step_key(run.id, saga_step))
+                txn.delete(keyspace.dropped_step_key(run.id, saga_step))
     for path in sorted(cut.pinned):
         txn.put(keyspace.pinned_step_key(run.id, path), b"")
 
@@ -412,7 +413,15 @@ def _with_same_key(
     answer = encode(end, floats=True) if is_reusable else b""
     renewal = _renewal(context.txn, run, path)
     outcome = "" if is_reusable else effects.get(path, "")
-    return ReusableStep(call, keys, run.generation + 1, answer, renewal, outcome, is_marked)
+    return ReusableStep(
+        call=call,
+        keys=keys,
+        other=run.generation + 1,
+        answer=answer,
+        renewal=renewal,
+        outcome=outcome,
+        any_arguments=is_marked,
+    )
 
 
 def _steps_in_doubt(events: Iterable[Event]) -> set[str]:
@@ -422,12 +431,13 @@ def _steps_in_doubt(events: Iterable[Event]) -> set[str]:
         for event in events
         if isinstance(event, ActivityEnded) and not event.ok
     }
-    # `is_unknown` has only failed steps. A saga's check of a step rules out its effect only by failing with a known
-    # outcome. So the default True keeps a step in doubt if its check has not failed.
+    # `is_unknown` has only failed steps. If a saga's check of a step has failed with a known outcome, the step had no
+    # effect. Any other check, or none, leaves the doubt.
+    known_failures = {path for path, unknown in is_unknown.items() if not unknown}
     return {
         path
         for path, unknown in is_unknown.items()
-        if unknown and is_unknown.get(f"{UNDO}{path}{OUTCOME}", True)
+        if unknown and f"{UNDO}{path}{OUTCOME}" not in known_failures
     }
 
 
@@ -484,7 +494,7 @@ def renew_keys(
                 context.txn, run, event.path, event.call, is_marked=event.any_arguments
             )
             renewal = _renewal(context.txn, run, event.path)
-            record = ReusableStep(event.call, keys, run.generation + 1, renewal=renewal)
+            record = ReusableStep(event.call, keys, other=run.generation + 1, renewal=renewal)
             put(context, run, event.path, record)
     if interrupted is None:
         # Steps without a record get a new generated key. With `renewal=0`, a key that the code has chosen stays.

@@ -88,7 +88,8 @@ def of_events(
     # A history's times are on the run's own clock. If an operator has set the group's time back since the run started,
     # that clock is ``ahead`` of the wall clocks by so much. ``restored_at`` is when the cluster was restored from a
     # backup; 0 if it never was.
-    ahead, restored_at = runs.clock_ahead(reader, run), restored_runs.lost_until(reader)
+    ahead = runs.clock_ahead(reader, run)
+    restored_at = restored_runs.lost_until(reader)
     # The rows of a completed run may be purged, which is no loss. ``completed_at`` says from when on; 0 means never.
     completed_at = runs.end_time(reader, run) - ahead if run.status == runs.COMPLETED else 0
     copied, steps = _count_copied(reader, run), []
@@ -102,25 +103,24 @@ def of_events(
         # A retry drops steps from the history, and leaves a `record` of each. If the new history may reuse the step's
         # result without another attempt, `record.answer` is the event with that result.
         record = reuse.find(reader, run.id, path) if run.retried else None
-        # A *fork* is a new run that starts with a copy of the first events of another run, its source. The rows of the
-        # copied steps belong to the source. That stays so if a retry of the fork has dropped such a step and reused its
-        # result. Leave those steps out, like the ones that have failed or have no watched row.
-        is_of_source = start + offset < copied or (run.forked_from and record and record.answer)
-        if not (end.ok and end.outcome) or is_of_source:
+        if not (end.ok and end.outcome):
+            continue
+        is_copied = start + offset < copied
+        is_reused_in_fork = run.forked_from and record and record.answer
+        if is_copied or is_reused_in_fork:
             continue
         is_sealed = run.encrypted and not decrypt and may_be_sealed(end.call)
         # Suppose that the step is older than a restore. The original cluster may have completed the run after the
         # backup, and purged its rows. This history does not show that, so the row may be gone from the step's own time
         # on.
-        is_restored = times[offset] + run.clock_offset < restored_at
+        predates_restore = times[offset] + run.clock_offset < restored_at
+        first_generation = record.other if record and not record.call else run.key_generation
+        _done, _, table_digest = end.outcome.partition(" ")
         steps.append(
             Committed(
                 run_id=run.id,
                 lineage=lineage.of_run(run),
-                # The row's key has a generation in this range. The first is normally the run's `key_generation`, which
-                # a retry does not change. But a retry may have given this step a new key, as after its compensation.
-                # `record.call` is then empty, and `record.other` is the generation of the new key.
-                first_generation=record.other if record and not record.call else run.key_generation,
+                first_generation=first_generation,
                 last_generation=run.generation,
                 path=path,
                 activity="" if is_sealed else step_name(end),
@@ -128,9 +128,8 @@ def of_events(
                 position=start + offset,
                 at=at,
                 started_at=run.started_at - ahead,
-                completed_at=at if is_restored else completed_at,
-                # The outcome is "done DIGEST".
-                table=end.outcome.partition(" ")[2],
+                completed_at=at if predates_restore else completed_at,
+                table=table_digest,
             )
         )
     return steps
@@ -197,7 +196,8 @@ def may_fork(reader: Reader, run: Run, lost: Sequence[Committed]) -> bool:
     - a run whose first lost step is a compensation, since a fork cannot start there;
     - a run with children, since terminating it may stop those too.
     """
-    if "/" in run.id or lost[0].path.startswith(UNDO):
+    is_child = "/" in run.id
+    if is_child or lost[0].path.startswith(UNDO):
         return False
     events = runs.history(reader, run.id)
     if any(is_kind(data, ChildRequested) for data in events):

@@ -85,6 +85,13 @@ class _Variant(NamedTuple):
     """Whether each message is sent a millisecond after what preceded it, to force their order."""
 
 
+class _Difference(NamedTuple):
+    """How a test differs from the history: in how many outcomes, and a description of the first."""
+
+    outcomes: int
+    description: str
+
+
 def generate_test(history: History, title: str, file: Path | None) -> str:
     """Return the source of a test, to append to ``file``. It passes, unless a bug has parked the run.
 
@@ -108,7 +115,7 @@ def generate_test(history: History, title: str, file: Path | None) -> str:
     )
     # For each failed round: the number of outcomes that differed, and a description of the first. If no variant works,
     # the user is shown the round with the fewest.
-    differences: list[tuple[int, str]] = []
+    differences: list[_Difference] = []
     for variant in _variants(tree, writer, is_rwf=isinstance(code, RwfCode)):
         if _try_variant(variant, tree, writer, title, differences):
             return writer.finish()
@@ -116,10 +123,10 @@ def generate_test(history: History, title: str, file: Path | None) -> str:
     # That advice is useless if a bug has stopped the run: a test that only replays it would pass on the faulty code.
     if tree.is_parked:
         advice = "Correct the code, `reload`, and complete the run in the fork; then record that"
-    raise UsageError(
-        writer.find_obstacle()
-        or f"mocks cannot reproduce this run: {min(differences, key=lambda each: each[0])[1]}. {advice}"
-    )
+    if obstacle := writer.find_obstacle():
+        raise UsageError(obstacle)
+    closest = min(differences, key=lambda each: each.outcomes)
+    raise UsageError(f"mocks cannot reproduce this run: {closest.description}. {advice}")
 
 
 def _variants(tree: Tree, writer: RwfWriter | PythonWriter, *, is_rwf: bool) -> Iterator[_Variant]:
@@ -146,7 +153,7 @@ def _try_variant(
     tree: Tree,
     writer: RwfWriter | PythonWriter,
     title: str,
-    differences: list[tuple[int, str]],
+    differences: list[_Difference],
 ) -> bool:
     """Run and adjust a test until it reproduces the history, and return whether it does.
 
@@ -218,7 +225,8 @@ def _before_early_timeout(
     if due is None or (moved := moved_before(times, due)) == times:
         return None
     moved_events = [each._replace(after=at) for each, at in zip(sent, moved, strict=False)]
-    return moved_events, stop and moved[-1]
+    moved_stop = moved[-1] if stop else stop
+    return moved_events, moved_stop
 
 
 def with_testable_children(top: History) -> History:
@@ -245,10 +253,10 @@ def with_testable_children(top: History) -> History:
         # `derived` has the positions of the events that one run of the tree has caused in another, such as a signal
         # between siblings. A test does not supply those. But a mocked run causes nothing, so unmark the events that
         # came from it.
-        asks = (
+        mocked_events = (
             e for _, run in top.tree() if run.trace.run_id in mocked_ids for e in run.trace.events
         )
-        sent = {each.id for each in asks if isinstance(each, h.RunAsked)}
+        sent = {each.id for each in mocked_events if isinstance(each, h.RunAsked)}
         for each in runs:
             each.derived -= {*_exchanged_with(each, mocked_ids, sent)}
     return kept
@@ -265,9 +273,10 @@ def _exchanged_with(run: History, others: set[RunId], sent: set[str]) -> Iterato
         if isinstance(wait, AskWait):
             if wait.effect.target in others:
                 yield position
-        # The event's second field is the id of the message.
-        elif isinstance(event, h.MailReceived) and event[1] in sent:
-            yield position
+        elif isinstance(event, h.MailReceived):
+            message_id = event.signal_id if isinstance(event, h.SignalReceived) else event.update_id
+            if message_id in sent:
+                yield position
 
 
 def edited_values(top: History) -> list[str]:
@@ -348,7 +357,7 @@ def _outcomes(settled: SettledEvents, tree: Tree, *, stops: bool) -> dict[str, t
     is_python = isinstance(tree.top.trace.code, PythonCode)
     facts = _call_outcomes(settled, tree, is_python=is_python)
     # The id of the top-level run, whose event comes first.
-    top = settled[0][0] if settled else ""
+    top, _ = settled[0] if settled else ("", None)
     # Count the messages that each child has received, and with ``stops`` those of the top-level run too. A child's id
     # is "TOP/GENERATION/PATH". Compare only the path, since a test always starts in generation 0.
     messages = Counter(
@@ -369,14 +378,21 @@ def _outcomes(settled: SettledEvents, tree: Tree, *, stops: bool) -> dict[str, t
 
 def _first_difference(
     expected: Mapping[str, tuple[Any, ...]], actual: Mapping[str, tuple[Any, ...]], problem: str
-) -> tuple[int, str]:
+) -> _Difference:
     """Return the number of `_outcomes` in which a test differs from the history, and a description of the first.
 
     If the test has stopped with a ``problem`` before it got to that outcome, the problem is the description.
     """
     subjects = [each for each in {**expected, **actual} if expected.get(each) != actual.get(each)]
-    if problem and not (subjects and subjects[0] in actual):
-        return len(subjects), problem
-    sides = (each.get(subjects[0], ("does not get that far",)) for each in (expected, actual))
-    old, new = (" ".join([text, *(text_of(v)[:200] for v in values)]) for text, *values in sides)
-    return len(subjects), f"in the history {subjects[0]} {old}, but in a test it {new}"
+    has_reached_first = subjects and subjects[0] in actual
+    if problem and not has_reached_first:
+        return _Difference(len(subjects), problem)
+    subject = subjects[0]
+    old, new = _describe_outcome(expected, subject), _describe_outcome(actual, subject)
+    return _Difference(len(subjects), f"in the history {subject} {old}, but in a test it {new}")
+
+
+def _describe_outcome(outcomes: Mapping[str, tuple[Any, ...]], subject: str) -> str:
+    """Put one of the `_outcomes` into words, such as "returns 5". A long value is cut short."""
+    text, *values = outcomes.get(subject, ("does not get that far",))
+    return " ".join([text, *(text_of(each)[:200] for each in values)])

@@ -226,7 +226,8 @@ class Link:
         size, since = self._news.backlog[pool]
         # Count nothing for an owner that does not respond, so that the other owners get the free slots.
         is_stalled = self.loop.time() - self._exchanging_since > STALLED_S
-        return 0 if is_stalled else max(0, size - self.reserved[pool]), since
+        unrequested = 0 if is_stalled else max(0, size - self.reserved[pool])
+        return unrequested, since
 
     # -------------------------------------------------------------- the lease
     async def _watch(self) -> None:
@@ -234,7 +235,8 @@ class Link:
         while True:
             now = self.clock()
             ends = [self._until, *(each.permitted_until for each in self.jobs.values())]
-            await asyncio.sleep(min([TICK_S, *(end - now + 0.001 for end in ends if end > now)]))
+            delays = [end - now + 0.001 for end in ends if end > now]
+            await asyncio.sleep(min([TICK_S, *delays]))
             self._check_lease()
             for job in [*self.jobs.values()]:
                 job.tick()
@@ -317,8 +319,10 @@ class Link:
         if not order.is_probe:
             taker.running[job.pool] += 1
             # The job now counts as running, so it no longer needs its reservation.
-            slots, processes = (max(0, self.reserved[pool] - (pool == job.pool)) for pool in POOLS)
-            self.reserved = slots, processes
+            outside, in_process = (
+                max(0, self.reserved[pool] - (1 if pool == job.pool else 0)) for pool in POOLS
+            )
+            self.reserved = outside, in_process
 
     # -------------------------------------------------------------- requests
     async def _run(self) -> None:
@@ -345,7 +349,8 @@ class Link:
                 return
             self._exchanging_since = math.inf
             # With more orders to come, jobs may be among them, so keep the slots reserved.
-            if not self._receive(response, sent_at):
+            has_more_orders = self._receive(response, sent_at)
+            if not has_more_orders:
                 self.reserved = (0, 0)
             self.taker.wake()
 
@@ -358,7 +363,8 @@ class Link:
     def _next_exchange(self, number: int, last_state: str) -> protocol.Exchange | None:
         """Build the next exchange and reserve its slots, or return None if there is no reason for one."""
         while self._with_items and self._send_buffer.size < protocol.BATCH_BYTES:
-            del self._with_items[job := next(iter(self._with_items))]
+            job = next(iter(self._with_items))
+            del self._with_items[job]
             job.flush_items()
         reports, take = self._send_buffer.take(), (0, 0)
         # Slots that are still reserved mean that the last response was full, and that the owner has more orders to
@@ -370,7 +376,8 @@ class Link:
             take = self.reserved = self.taker.share_for(self, self._just_freed)
         # After the last job has ended, its run's next step is likely to follow. `lingers` asks the owner to delay its
         # response a moment, so that the response can bring that step.
-        lingers, self._just_freed = any(self._just_freed) and not self.jobs, [0, 0]
+        lingers = any(self._just_freed) and not self.jobs
+        self._just_freed = [0, 0]
         state: Literal["open", "draining", "closed"] = (
             "draining" if self.taker.is_draining else "open"
         )
@@ -395,7 +402,8 @@ class Link:
             has_news = self._news.has_orders or self._news.serial > before.serial + 1
             is_early = self.clock() - sent_at < POLL_S
             is_unchanged = not has_news and self._news.backlog == before.backlog
-            empty_responses = empty_responses + 1 if wait_s and is_early and is_unchanged else 0
+            was_cut_short = wait_s > 0 and is_early and is_unchanged
+            empty_responses = empty_responses + 1 if was_cut_short else 0
             if empty_responses > 1:
                 await asyncio.sleep(POLL_S)
             wait_s = protocol.WAIT_S
