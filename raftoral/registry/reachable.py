@@ -11,11 +11,13 @@ Each such expression is a *receiver*. A node validates a signal before the run g
 it accepted the types of all receivers, a run of version 2 could get a bool that it cannot read.
 
 This is constant propagation over the source, with `run_version` as a constant. A branch is skipped only if constants
-decide its condition, so the result may have too many receivers, but lacks none. The lint's `Mail` has the receivers,
-the workflow's function (``entry``), and the functions that each syntax node may call (``uses``).
+decide its condition, so the result may have too many receivers, but lacks none. For each receiver, the walk also finds
+what it can of the message's name and type. A name such as ``f"paid-{id}"`` becomes the pattern ``paid-*``.
 
-A `Function` is the lint's record of a ``def``: its syntax tree (``node``), and the function around it (``outer``). A
-`Receiver` has its ``call``, and the expressions for the message's ``name`` and type (``kind``).
+The linter has parsed the code already. Its `Mail` has all receivers, the workflow's function (``entry``), and the
+functions that each syntax node may call (``uses``). A `Function` is its record of a ``def``: the syntax tree
+(``node``), and the function around it (``outer``). A `Receiver` has its ``call``, and the expressions for the message's
+``name`` and type (``kind``).
 """
 
 from __future__ import annotations
@@ -93,9 +95,9 @@ def reachable_receivers(
 class _Walk:
     """Visits the code that one version can reach, and collects its receivers in ``found``.
 
-    The methods for statements return whether control never gets past the statement. Those for expressions return the
-    value, which is `UNKNOWN` unless constants decide it. A bool is an `int`, so ``isinstance(value, int)`` says that a
-    condition is decided.
+    The methods for statements return whether the statement *leaves*: control never gets past it, as with ``return``.
+    Those for expressions return the value, which is `UNKNOWN` unless constants decide it. A bool is an `int`, so
+    ``isinstance(value, int)`` says that a condition is decided.
     """
 
     def __init__(
@@ -108,7 +110,7 @@ class _Walk:
         self._nonlocals: set[str] = set()
         """The names in ``nonlocal`` statements."""
         self._calls: dict[object, tuple[Any, _Variables]] = {}
-        """The result of each call, and its variables, which keep the ids in the key valid."""
+        """The result and the variables of each call. Holding the values keeps Python from reusing their ids."""
         self._stack: list[Function] = []
         """The functions that are being visited, the innermost last."""
         self.found: list[Resolved] = []
@@ -118,6 +120,7 @@ class _Walk:
         # A recursive call is visited without known variables. Its key is then always the same, so that the walk ends.
         if function in self._stack:
             variables = {}
+        # Values may be unhashable, so the key has their ids.
         key = function, frozenset((name, id(value)) for name, value in variables.items())
         if key in self._calls:
             result, _ = self._calls[key]
@@ -134,7 +137,8 @@ class _Walk:
         frame = _Frame(function, dict(variables), results=[])
         always_leaves = self._block(function.node.body, frame)
         self._stack.pop()
-        # The result is known only if exactly one ``return`` is reached, and control cannot run past it.
+        # The result is known only if exactly one ``return`` is reached, and control cannot run past it. The call of a
+        # generator function returns a generator, and not that value.
         if always_leaves and len(frame.results) == 1 and not function.is_generator:
             self._calls[key] = frame.results[0], variables
         result, _ = self._calls[key]
@@ -174,6 +178,7 @@ class _Walk:
                     if matches:
                         return self._block(case.body, frame)
                 else:
+                    # No case matches, so control continues after the statement.
                     return False
             case ast.Assign([ast.Name(name)], source) | ast.AnnAssign(ast.Name(name), _, source):
                 frame.variables[frame.function, name] = self._expression(source, frame)
@@ -188,6 +193,7 @@ class _Walk:
                 return False
             case _:
                 pass
+        # A loop may carry an assignment back to its own start, so forget the variables before the visit.
         _forget(node, frame)
         return self._compound(node, frame)
 
@@ -248,6 +254,7 @@ class _Walk:
         """Visit the reachable parts of an expression, and return its value or `UNKNOWN`."""
         if isinstance(node, ast.Call):
             return self._call_value(node, frame)
+        # A function that is only named, as when it is passed to another, may be called with any arguments.
         for callee in self._uses.get(node, ()):
             self.call(callee, self._closure(callee.outer, frame))
         match node:
@@ -275,6 +282,7 @@ class _Walk:
             case ast.BinOp(left, ast.Add(), right):
                 return _joined([self._value(left, frame), self._value(right, frame)])
             case ast.BinOp(left, ast.Mod(), right):
+                # In `"paid-%s" % id`, the right side is visited only for the receivers that it may reach.
                 self._value(right, frame)
                 return _filled(self._value(left, frame), "%")
             case ast.UnaryOp(ast.Not(), operand):
@@ -301,12 +309,14 @@ class _Walk:
 
     def _compare(self, node: ast.Compare, frame: _Frame) -> Any:
         """Evaluate a comparison of numbers, or a number's membership."""
+        # The list or set in `run_version() in [1, 2]` is read as a tuple.
         values = [
             self._tuple(each.elts, frame)
             if isinstance(each, ast.List | ast.Set)
             else self._value(each, frame)
             for each in (node.left, *node.comparators)
         ]
+        # A chain such as `1 < v <= 3` is one comparison for each pair of neighbours, and all must hold.
         results = [
             _apply(_COMPARISONS[type(op)], left, right)
             if type(op) in _COMPARISONS and isinstance(left, int)
@@ -328,9 +338,11 @@ class _Walk:
             if value is is_or:
                 return value if is_known or is_test else UNKNOWN
             is_known &= isinstance(value, bool)
+        # No operand has ended it. If all were known, an `or` is false, and an `and` is true.
         return not is_or if is_known else UNKNOWN
 
     def _test(self, node: ast.expr, frame: _Frame) -> Any:
+        """Like `_value`, for a condition, of which only the truth matters."""
         if isinstance(node, ast.BoolOp):
             return self._boolean(node, frame, is_test=True)
         return self._value(node, frame)
@@ -351,6 +363,8 @@ class _Walk:
             result = _filled(self._value(node.func.value, frame), "format")
         for callee in self._uses.get(node, ()):
             variables = self._closure(callee.outer, frame)
+            # If the arguments cannot be matched to its parameters, visit the callee without them, and ignore its
+            # result.
             if (arguments := _arguments(node, callee)) is None:
                 self.call(callee, variables)
             else:
@@ -414,6 +428,7 @@ def _filled(template: Any, style: str) -> Any:
     # Escaped braces are not handled.
     if type(template) is not str or "{{" in template or "}}" in template:
         return UNKNOWN
+    # `%%` is a literal percent sign, and no placeholder. So "%d%% off" gives the pattern "*% off".
     pieces = template.split("%%") if style == "%" else [template]
     patterns = ("*".join(map(escape, re.split(_PLACEHOLDERS[style], each))) for each in pieces)
     return Formatted("%".join(patterns))
@@ -422,6 +437,7 @@ def _filled(template: Any, style: str) -> Any:
 def _arguments(call: ast.Call, callee: Function) -> dict[str, ast.expr] | None:
     """Return the arguments by parameter, or None unless this is a direct call of an undecorated function."""
     node = callee.node
+    # This is `f` for both `f(x)` and `module.f(x)`.
     called_name = getattr(call.func, "id", getattr(call.func, "attr", ""))
     is_direct = called_name == node.name
     has_star = any(isinstance(each, ast.Starred) for each in call.args)

@@ -67,24 +67,27 @@ if TYPE_CHECKING:
 def may_repeat(wait: ComputeWait, declared: Repetition, *, is_transactional: bool) -> bool:
     """Return whether a step's author allows another attempt after one that may have worked.
 
-    ``declared`` is what its activity says of that. A *transactional* step records its result in the same database
-    transaction as its work, so a repetition finds it. ``options.once`` is ``at_most_once``.
+    ``declared`` is what its activity says of that; `Repetition.ALWAYS` stands for ``idempotent=True``. A
+    *transactional* step records its result in the same database transaction as its work, so a repetition finds it.
     """
     options = wait.effect.options
+    # `once` is the step's option ``at_most_once``. It overrides both ``best_effort`` and the activity's declaration.
     if options.best_effort and not options.once:
         return True
     is_idempotent = declared is Repetition.ALWAYS and not options.once
+    # A declaration that was added after the attempt comes too late if that attempt did not use its key.
     return (is_idempotent or is_transactional) and not lacked_key(wait.failure)
 
 
 def may_resume(wait: ComputeWait, declared: Repetition) -> bool:
     """Return whether a stopping node may end an attempt between two `remember` calls, and leave the rest to another.
 
-    The next attempt skips the remembered work, but runs all other code again, such as the booking of a fee before the
-    first `remember`. An author who retries any error has said that this is harmless. A cancelled step may get no next
-    attempt.
+    Suppose that an activity books a fee, and then sends 100 mails, saving its progress with `remember` after each. The
+    next attempt skips the mails that were sent, but books the fee again. So the author must have said that a
+    repetition is harmless: in the activity's declaration, with ``best_effort``, or by retrying every error.
     """
     options = wait.effect.options
+    # Such a step may get no next attempt, so the rest would never be done.
     if options.once or wait.cancelling:
         return False
     policy = options.policy
@@ -105,8 +108,8 @@ def lacked_key(failure: Failure | None) -> bool:
     details = failure_details(failure) if failure else {}
     if HAS_READ_KEY in details:
         return not details[HAS_READ_KEY]
-    # Release 2.0 did not note whether the key was read. It only noted which declaration would have allowed a retry. If
-    # that was `idempotent=True` (`ALWAYS`), assume that the key was not read.
+    # Release 2.0 did not note whether the key was read. It only noted which declaration the activity was missing for a
+    # retry. If that was `idempotent=True` (`ALWAYS`), assume that the key was not read.
     return bool(details.get(MISSING_REPETITION) == Repetition.ALWAYS)
 
 
@@ -137,6 +140,7 @@ def has_work_to_undo(saga: Undo | None) -> bool:
     # add one. Sagas nest, and `outer` is the saga around this one.
     if saga is not None and saga.outermost.open_steps:
         return True
+    # Look outwards for a saga that has something to undo.
     while saga is not None and not saga.entries:
         saga = saga.outer
     return saga is not None
@@ -161,8 +165,9 @@ def stays_held(wait: ComputeWait, *, is_transactional: bool = False) -> bool:
     # A transactional step needs no operator, since its row in the database shows whether it has committed. The
     # exception is a failure with the mark `UNPROBED`: the database was asked for that row, and has not responded.
     can_find_out = is_transactional and UNPROBED not in failure_details(wait.failure)
-    # A *rival* is a step in a race that has neither a compensation nor `best_effort`. It stays held, so that the race's
-    # winner does not continue while the loser's work may be done too.
+    # Suppose that a charge without a compensation loses a race against a timer (`is_rival`). It stays held, so that the
+    # winner does not continue while the card may have been charged. In a saga, the step stays held so that the earlier
+    # steps are not compensated while its own work may be done.
     return wait.is_rival or (wait.in_saga and not can_find_out)
 
 
@@ -208,8 +213,9 @@ def is_cut_off(
 ) -> bool:
     """Return whether an attempt of an open step may have been running when its run was terminated.
 
-    A plain attempt leaves no event before its end, so this rules out only what the history disproves. ``pauses`` has
-    the positions at which the run was paused and resumed, alternating.
+    An ordinary attempt leaves no event before its end. So the answer is yes, unless the history shows otherwise.
+    ``pauses`` has the positions at which the run was paused and resumed, alternating. ``is_queued`` says that the step
+    waits in a queue before it starts.
     """
     # A held step makes no attempts, and one that the code reaches only after the end has made none.
     if wait.is_held or wait.since >= end.length or wait.path in end.spared:
@@ -224,6 +230,7 @@ def is_cut_off(
         return wait.claimed_attempt == wait.attempt and (wait.claimed_at or 0) < end.length
     if is_queued:
         return wait.claimed_at is not None and wait.claimed_at < end.length
+    # A step that was requested during a pause has not started, if that pause lasted until the termination.
     earlier = [each for each in pauses if each < end.length]
     was_paused_at_end = len(earlier) % 2 == 1
     is_paused_throughout = was_paused_at_end and earlier[-1] <= wait.since

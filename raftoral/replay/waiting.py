@@ -77,6 +77,7 @@ def awaited_of(wait: w.Wait, line: int, notation: Notation) -> Awaited:
         # The branch waits for an operator to say whether an earlier step has done its work.
         case w.VerdictWait():
             return Awaited(path, "verdict", f"on {wait.step}", line)
+        # The step records a value that a replay could not compute again, such as the time or a random number.
         case w.ValueWait():
             return Awaited(path, w.value_kind(wait.effect), last_key(path), line)
         # A callback, which an external system completes. An approval is a callback whose path ends with `DECISION`.
@@ -103,14 +104,17 @@ def waits_in_source(steps: Sequence[Awaited], notation: Notation) -> list[Waitin
     limits = timeouts(steps, notation)
     groups: dict[str, list[Awaited]] = {}
     for step in steps:
-        # The outermost race with a timeout, since its limit applies to everything inside it.
+        # Find the outermost race with a timeout around the step, since its limit applies to everything inside it. Its
+        # path is a prefix of the inner ones, and so the smallest.
         race = min((each for each in limits if step.path.startswith(f"{each}/")), default="")
-        # The arms of an unnamed race without a timeout form one entry too.
+        # Without a timeout, the arms of a race form one entry too. Only the path of an unnamed race, such as `race#0`,
+        # shows that it is one.
         if not race:
             group = _enclosing_group(step.path)
             _, _, group_name = group.rpartition("/")
             if group_name.startswith("race#"):
                 race = group
+        # A step outside such races is an entry of its own.
         groups.setdefault(race or step.path, []).append(step)
     return [
         Waiting(_race_text(race, members, limits.get(race), notation), [s.path for s in members])
@@ -140,13 +144,15 @@ def _race_text(race: str, steps: list[Awaited], timer: Awaited | None, notation:
             arm_name, _, _ = step.path.removeprefix(f"{race}/").partition("/")
             arms.setdefault(arm_name, []).append(step)
     if len(arms) == 1 and timer is None:
-        # List the steps directly. `waiting_text` would group them into this same race again, and recurse forever.
+        # There is no alternative to word: this is a lone step, or the one arm that still waits. List its steps
+        # directly, since `waiting_text` would group them into this same race again, and recurse forever.
         return "; ".join(_count_duplicates(map(_step_text, steps)))
+    # An arm with several pending steps is described like a run of its own, in parentheses.
     texts = [
         _step_text(arm[0]) if len(arm) == 1 else f"({waiting_text(arm, notation)})"
         for arm in arms.values()
     ]
-    # If all arms share a source line, print its number once.
+    # If all arms share a source line, print its number once: "signal yes or signal no (line 7)".
     line = f" (line {steps[0].line})"
     if all(text.endswith(line) for text in texts):
         texts = [*(text.removesuffix(line) for text in texts[:-1]), texts[-1]]
@@ -154,6 +160,7 @@ def _race_text(race: str, steps: list[Awaited], timer: Awaited | None, notation:
 
 
 def _step_text(step: Awaited) -> str:
+    """Describe one step, as in ``sleep 2d (line 12)``."""
     line = f" (line {step.line})" if step.line else ""
     if step.kind == "sleep":
         until = f" until {text_of(instant_of(step.due))}" if step.due else ""
@@ -162,8 +169,8 @@ def _step_text(step: Awaited) -> str:
     # A compensation undoes an earlier step. Its path is that step's, with this prefix.
     if step.path.startswith(UNDO):
         return f"compensation {step.name}{line}"
-    # The key of an unnamed step is a number, as in `compute#0`, and is not shown. The key of a named step is shown if
-    # it differs from the name of the activity or workflow: `compute pay = charge(100)`.
+    # A step's *key* is the last part of its path. A generated one, such as `compute#0`, is not shown. One that the code
+    # has chosen is shown if it differs from the name of the activity or workflow: `compute pay = charge(100)`.
     _, _, key = step.path.rpartition("/")
     callee, _, _ = step.name.partition("(")
     is_named = step.kind in ("compute", "call") and "#" not in key

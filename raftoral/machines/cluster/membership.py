@@ -1,8 +1,9 @@
 """Applies the commands that change which nodes are in the cluster, and in which groups.
 
-These functions run in the state machine of group 0, the Raft group with the cluster's metadata. They choose each
-group's *target* members. The group's leader then adds and removes members through its own log
-(`raftoral.runtime.cluster.members`), and reports them. A group is *stable* while its report equals its target.
+These functions run in the state machine of group 0, the Raft group with the cluster's metadata. The other groups,
+the *execution groups*, store the runs. These functions choose the *target* members of each. The group's leader then
+adds and removes members through its own log (`raftoral.runtime.cluster.members`), and reports them. A group is *stable*
+while its report equals its target.
 `raftoral.machines.cluster.management` reads the keys that this module writes:
 
     for each node                    for each group
@@ -24,8 +25,11 @@ A node leaves in three steps, so that any leader can continue the removal at any
 
 A node can also be moved out of a single group for balance (`MoveMember`). Once the group has reported members
 without it, the node deletes its data and reports that (`Closed`). Until then it cannot rejoin the group. The same
-moves take the groups to a new number of replicas (`SetReplicas`), one member at a time. A node that gives up a *seat*,
-a membership without a vote, leaves its group in the same way.
+moves take the groups to a new number of replicas (`SetReplicas`), one member at a time.
+
+There are two kinds of learners. An *in-memory* node has no disk, and is a learner if the cluster has nodes with disks.
+And a node that votes in no execution group gets a *seat* in one: it is a learner there, so that it can execute runs. A
+node that gives up its seat counts as moved out.
 """
 
 from __future__ import annotations
@@ -74,8 +78,9 @@ def add_groups(txn: Transaction, count: int) -> tuple[Result, Sequence[Event]]:
     )
     voters = {group: filled[group] for group in added}
     _put_groups(txn, voters)
+    # Record that the cluster is growing, and with which voters each new group starts.
     added_groups.add(txn, voters)
-    # The in-memory nodes, which never vote, become learners in some of the new groups.
+    # The nodes that may not vote are in-memory learners. Each becomes a learner in some of the new groups.
     non_voters = {*management.staying_nodes(txn)}.difference(management.may_vote(txn))
     for node_id in sorted(non_voters):
         _assign_learner_groups(txn, node_id, added)
@@ -192,6 +197,7 @@ def _assign_learner_groups(txn: Transaction, node_id: NodeId, among: Collection[
     It joins as many groups as it would if replicas were spread evenly over all nodes.
     """
     by_group = {group: management.learners(txn).get(group, []) for group in among}
+    # With 3 replicas, 8 groups and 5 nodes, the node joins 24 / 5 groups, and so 5.
     all_replicas = management.replicas(txn) * len(by_group)
     # This division rounds up.
     share = -(-all_replicas // len(management.staying_nodes(txn)))
@@ -220,6 +226,7 @@ def _put_groups(txn: Transaction, targets: dict[GroupId, list[NodeId]]) -> None:
         # The member that the group was growing by is no longer wanted.
         incoming = management.incoming_node(txn, group)
         learners = management.members_of(txn, b"l/", group)
+        # If the node that the group was growing by is no longer a target member, stop waiting for it to catch up.
         if incoming not in (NO_NODE, *members, *learners):
             txn.delete(b"i/" + group.to_bytes(4, "big"))
 
@@ -242,7 +249,7 @@ def _drop_members(
 
 
 def _put_node(txn: Transaction, new: Node) -> None:
-    # Omit the last three fields while they are unset, so that older releases store the same bytes.
+    # Omit the unset fields at the end, except the first three, so that the bytes are those that older releases store.
     record = [new.name, new.address, new.http, new.zone, new.in_memory, new.learns]
     while not record[-1] and len(record) > 3:
         record.pop()
@@ -272,15 +279,18 @@ def set_zone(txn: Transaction, node_id: NodeId, zone: str) -> tuple[Result, Sequ
 def move_member(txn: Transaction, move: commands.MoveMember) -> tuple[Result, Sequence[Event]]:
     """Change a group's target voters. The group must be stable, unless this move reverts an earlier one."""
     members = management.members_of(txn, b"g/", move.group)
+    # The new voter must be able to vote, and must not be in the midst of deleting its old data of this group.
     is_eligible = (
         move.into in management.may_vote(txn)
         and move.into not in members
         and management.may_enter(txn, move.group, move.into)
     )
-    # A move to a node that was just moved out reverts that move, so it need not wait until the group is stable.
+    # Suppose that node 3 was just replaced by node 4, and the group has not finished that change. A move back to node 3
+    # reverts it, so it need not wait until the group is stable.
     is_stable = move.group in management.stable_groups(txn)
     must_wait = not is_stable and move.into not in management.moved_out_nodes(txn, move.group)
-    # A move without ``out`` grows the group, and one without ``into`` shrinks it.
+    # A move replaces the voter `out` by `into`. Without `out` it grows the group, and without `into` it shrinks it, in
+    # both cases only towards the cluster's number of replicas.
     may_leave = move.out in members if move.out else management.may_grow(txn, members)
     may_join = is_eligible if move.into else management.may_shrink(txn, members)
     if not may_leave or not may_join or must_wait:
@@ -303,6 +313,7 @@ def change_seat(txn: Transaction, seat: commands.Seat) -> tuple[Result, Sequence
         is_allowed = False
     # The node takes a seat. Otherwise it gives one up.
     elif seat.takes:
+        # It must be no member yet, and must have deleted any data that it had of this group.
         taken = (*management.target_members(txn)[group], *management.moved_out_nodes(txn, group))
         is_allowed = node_id in management.may_vote(txn) and node_id not in taken
     else:
@@ -320,7 +331,11 @@ def change_seat(txn: Transaction, seat: commands.Seat) -> tuple[Result, Sequence
 
 
 def _end_seat(txn: Transaction, group: GroupId, node_id: NodeId) -> None:
-    """Remove a seat from the target learners, but remember that this member has no vote."""
+    """Remove a seat from the target learners, and list it as a former seat.
+
+    The node stays a member until the group's leader removes it. A report does not say who votes, so without that list
+    the node would be taken for a voter meanwhile.
+    """
     _drop_members(txn, b"l/", group, [node_id])
     _drop_members(txn, b"i/", group, [node_id])
     _add_member(txn, b"w/", group, node_id)
@@ -329,8 +344,9 @@ def _end_seat(txn: Transaction, group: GroupId, node_id: NodeId) -> None:
 def record_closed(txn: Transaction, command: commands.Closed) -> tuple[Result, Sequence[Event]]:
     """Record that a moved-out node has deleted its data of a group, so that it may rejoin."""
     reported = management.last_placement(txn, command.group)
-    # `command.index` identifies the group's report in which the node saw that it was removed. If the group has reported
-    # again since, this command may be a late duplicate, and the node may have rejoined and have new data.
+    # `command.index` identifies the group's report in which the node saw that it was removed. That must be the latest
+    # report, and must lack the node. Otherwise this may be a late duplicate, and the node may have rejoined and have
+    # new data.
     if reported is None or reported.log_index != command.index or command.node in reported.members:
         return refused_result(
             "stale", f"group {command.group} has since reported different members"
@@ -362,6 +378,7 @@ def remove_node(txn: Transaction, command: commands.RemoveNode) -> tuple[Result,
             f"node {command.node} is the last one {last}, and a cluster needs one; to "
             "discard the cluster, stop the node and delete its data folder"
         )
+    # `command.living` are the nodes that count as alive when the replacements are chosen.
     after = management.voters_after_removal(txn, command.node, command.living)
     # The voters of group 0 are not stored, but derived from the nodes.
     del after[MANAGEMENT]

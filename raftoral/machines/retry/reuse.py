@@ -28,9 +28,14 @@ Invariants:
   `Compute.allow_changed_arguments`.
 
 A *part* is a result that an activity saved with `remember` before it ended. Parts are stored among these records, under
-the step's path, a zero byte and the part's name. The compensation of ``charge`` has the path ``undo/charge`` (`UNDO`),
-and at ``undo/charge#outcome`` (`OUTCOME`) a saga finds out whether ``charge`` took effect.
-`raftoral.machines.starts.retries` calls most functions that write.
+the step's path, a zero byte and the part's name.
+
+A *saga* undoes its finished steps after a failure. The *compensation* of ``charge`` has the path ``undo/charge``
+(`UNDO`). If it is unknown whether ``charge`` took effect, the step is *in doubt*, and the saga first checks that in a
+step ``undo/charge#outcome`` (`OUTCOME`).
+
+`raftoral.machines.starts.retries` calls most functions that write. Where they get the run as it was before the retry,
+the retry's own generation is ``run.generation + 1``.
 """
 
 from __future__ import annotations
@@ -152,6 +157,7 @@ def new_key_record(run: Run, rules: Rules) -> ReusableStep:
     # A run's *rules* are flags for the behaviour of the release that started it. Early releases never changed a key
     # that the code had chosen.
     renewal = generation if rules.renews_explicit_keys else 0
+    # The empty call matches none, so `other` always applies, and `keys` is unused.
     return ReusableStep(call=b"", keys=0, other=generation, renewal=renewal)
 
 
@@ -172,6 +178,7 @@ def renew_compensation(context: CommandContext, run: Run, path: str) -> bool:
     # A pinned compensation has a recorded end too, although that may be a failure.
     if has_succeeded or _has_pin(txn, run, undo):
         txn.delete(keyspace.pinned_step_key(run.id, undo))
+        # The retry has already begun its generation here, so unlike in `new_key_record`, nothing is added to it.
         new_key = ReusableStep(call=b"", keys=0, other=run.generation, renewal=run.generation)
         put(context, run, undo, new_key)
     return has_succeeded
@@ -228,10 +235,12 @@ def record_pins(context: CommandContext, run: Run, events: Sequence[Event], cut:
             txn.delete(keyspace.pinned_step_key(run.id, path))
             if record := find(txn, run.id, path):
                 put(context, run, path, record._replace(answer=b""))
+    # The retry repeats the clean-up steps and the steps that caused the run's end, even if an earlier retry has pinned
+    # them.
     repeated = {*cut.cleanup, *(path_of(events[at]) for at in cut.causes)}
     for path in sorted(repeated):
         txn.delete(keyspace.pinned_step_key(run.id, path))
-        # The step runs again, so what its saga had found out about it, or undone, no longer applies.
+        # The step runs again, so the pinned ends of its compensation and of its saga's check no longer apply.
         for saga_step in f"{UNDO}{path}", f"{UNDO}{path}{OUTCOME}":
             if _has_pin(txn, run, saga_step):
                 txn.delete(keyspace.pinned_step_key(run.id, saga_step))
@@ -321,6 +330,7 @@ def store_parts(
     """
     for path in undone:
         keyspace.clear(context.txn, _parts_prefix(run, path))
+    # A step whose success stays in the history is not repeated, and needs no parts.
     completed = {event.path for event in kept if isinstance(event, ActivityEnded) and event.ok}
     for event in old:
         match event:
@@ -359,8 +369,8 @@ def record_dropped(
     stands for ``retry --new-key``: further attempts use new idempotency keys. ``new_key`` is the `new_key_record`.
     """
     rules = runs.rules_of(context.txn, run)
-    # ``retries_undo_end`` is false for the runs of releases up to 0.4, whose retries treat a terminated run like any
-    # other here.
+    # A terminated run gets special treatment below, unless a release up to 0.4 has started it. Its rules then lack
+    # `retries_undo_end`.
     was_interrupted = run.status == runs.TERMINATED and rules.retries_undo_end
     outcomes = step_outcomes(dropped) if rules.records_outcomes else {}
     # The outcome of each dropped step that may have taken effect, by path. Runs of early releases record none.
@@ -373,11 +383,15 @@ def record_dropped(
         put(context, run, f"{UNDO}{path}", new_key)
     for event in dropped:
         match event:
+            # A compensation gets a record here only if it is in `handled`, and so keeps its failure. If its step will
+            # be repeated, the loop above has stored one.
             case ActivityEnded(path) if path.startswith(UNDO) and path not in handled:
-                continue  # The loop above has stored a record for each compensation whose step will be repeated.
+                continue
             case ActivityEnded(path, ok=ok):
-                # A result is not whole if the activity has stopped early because it was cancelled.
+                # A result is reused, unless the activity has stopped early because it was cancelled. A failure is
+                # reused only if the code has handled it.
                 is_reusable = has_whole_result(event) if ok else path in handled
+                # `--new-key` applies only to the steps that will be attempted again.
                 needs_new_key = renewed and not is_reusable and path not in in_doubt
                 if path in undone or needs_new_key:
                     record = new_key
@@ -488,6 +502,7 @@ def renew_keys(
     have been in flight at a termination, so those steps keep their keys too. If one had not started, its key is still
     unused.
     """
+    # Give each kept step in doubt a record with its present key, so that the default record does not apply to it.
     for event in kept:
         if isinstance(event, ActivityEnded) and is_in_doubt(event):
             keys = key_generation(
@@ -520,6 +535,7 @@ def _steps_between_attempts(events: Iterable[Event], now: Millis) -> list[str]:
                 in_doubt.add(event.path)
         elif isinstance(event, ActivityEnded):
             next_at.pop(event.path, None)
+    # An attempt that was due by `now` may have been in flight.
     return [path for path, at in next_at.items() if at > now and path not in in_doubt]
 
 

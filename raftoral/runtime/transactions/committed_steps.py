@@ -7,7 +7,9 @@ commit, the history still says that the step succeeded, and the run would build 
 If a table is *watched* for losses, the `ActivityEnded` of a successful step has the outcome ``done``, followed by a
 digest of the table's name. This module turns those events into `Committed` records, which have what is needed to
 compute a row's key. It only reads a Raft group's state; `raftoral.transactions.missing_rows` compares the records with
-a table.
+a table. Two helpers serve the handling of a loss: `completed_children` finds the children whose results a run builds
+on, and `may_fork` says whether a fork can redo the lost steps. A *fork* is a new run that starts with a copy of the
+first events of another run, its *source*.
 
 A *generation* is one history of a run. A row's key contains the number of one. A retry starts a new generation, but
 most steps keep their keys. A run's *lineage* distinguishes it from other runs that had its id.
@@ -85,10 +87,10 @@ def of_events(
     ends = [offset for offset, data in enumerate(events) if may_have_row(data)]
     if not ends:
         return []
-    # A history's times are on the run's own clock. If an operator has set the group's time back since the run started,
-    # that clock is ``ahead`` of the wall clocks by so much. ``restored_at`` is when the cluster was restored from a
-    # backup; 0 if it never was.
+    # A history's times are on the run's own clock. If an operator has set the group's time back by an hour since the
+    # run started, that clock is an hour ahead, and we subtract that to get wall-clock times.
     ahead = runs.clock_ahead(reader, run)
+    # If the cluster was restored from a backup, the original may have worked until this time. Otherwise it is 0.
     restored_at = restored_runs.lost_until(reader)
     # The rows of a completed run may be purged, which is no loss. ``completed_at`` says from when on; 0 means never.
     completed_at = runs.end_time(reader, run) - ahead if run.status == runs.COMPLETED else 0
@@ -103,18 +105,26 @@ def of_events(
         # A retry drops steps from the history, and leaves a `record` of each. If the new history may reuse the step's
         # result without another attempt, `record.answer` is the event with that result.
         record = reuse.find(reader, run.id, path) if run.retried else None
+        # `may_have_row` has only searched the bytes. The step may have failed, or have no watched row.
         if not (end.ok and end.outcome):
             continue
+        # In a fork, the rows of the copied steps belong to the source. That stays so if a retry of the fork has dropped
+        # such a step and reused its result.
         is_copied = start + offset < copied
         is_reused_in_fork = run.forked_from and record and record.answer
         if is_copied or is_reused_in_fork:
             continue
         is_sealed = run.encrypted and not decrypt and may_be_sealed(end.call)
-        # Suppose that the step is older than a restore. The original cluster may have completed the run after the
-        # backup, and purged its rows. This history does not show that, so the row may be gone from the step's own time
-        # on.
+        # Suppose that the step committed at 09:00, and the backup is from 09:30. The original cluster may have
+        # completed the run at 09:45, and purged its rows, which this history does not show. So for a step from before a
+        # restore, a purge is possible from the step's own time on. `clock_offset` converts that time to the log's
+        # clock.
         predates_restore = times[offset] + run.clock_offset < restored_at
+        # The history does not say which generation is in the row's key, so we give a range. It normally starts at the
+        # run's `key_generation`, which a retry does not change. But a retry may have given this step a new key, as
+        # after its compensation. Its record then has no `call`, and `other` is the new generation.
         first_generation = record.other if record and not record.call else run.key_generation
+        # The outcome is "done DIGEST".
         _done, _, table_digest = end.outcome.partition(" ")
         steps.append(
             Committed(
@@ -189,13 +199,14 @@ def page(reader: Reader, after: bytes) -> tuple[list[Committed], bytes]:
 def may_fork(reader: Reader, run: Run, lost: Sequence[Committed]) -> bool:
     """Return whether a fork at the first ``lost`` step would repeat only lost work, as far as the history shows.
 
-    A *fork* is a new run with a copy of the history up to some position. It repeats all later steps under new keys, so
-    each of those that may have had an effect must be lost too. Three kinds of run are ruled out:
+    A fork repeats all later steps under new keys, so each of those that may have had an effect must be lost too.
+    Otherwise its work would be done twice. Three kinds of run are ruled out:
 
     - a child, since no parent would wait for its fork;
     - a run whose first lost step is a compensation, since a fork cannot start there;
-    - a run with children, since terminating it may stop those too.
+    - a run with children, since the fork replaces the run, and terminating that may stop those too.
     """
+    # A child's id is its parent's, followed by a slash and more.
     is_child = "/" in run.id
     if is_child or lost[0].path.startswith(UNDO):
         return False

@@ -99,11 +99,13 @@ def generate_test(history: History, title: str, file: Path | None) -> str:
     """
     code = history.trace.code
     tree = Tree(history)
+    # The replay of the history has not matched the code.
     if history.trace.problem:
         raise UsageError(
             "this code diverges from the history; type `reload` to continue on it in a fork, or `export` the run"
         )
-    # `NEXT` is the key of a run's next history. A completed run has one only if a message has restarted it.
+    # `NEXT` is the key under which a run's next history is among its `children`. A completed run has one only if a
+    # message has restarted it.
     if any(each.has_completed and NEXT in each.children for _, each in history.tree()):
         raise UsageError(
             "cannot record a run that a message has started again; write the test with "
@@ -113,8 +115,7 @@ def generate_test(history: History, title: str, file: Path | None) -> str:
     writer = (
         RwfWriter(tree, code, file) if isinstance(code, RwfCode) else PythonWriter(tree, code, file)
     )
-    # For each failed round: the number of outcomes that differed, and a description of the first. If no variant works,
-    # the user is shown the round with the fewest.
+    # One entry for each failed round. If no variant works, the user is shown the round that came closest.
     differences: list[_Difference] = []
     for variant in _variants(tree, writer, is_rwf=isinstance(code, RwfCode)):
         if _try_variant(variant, tree, writer, title, differences):
@@ -138,11 +139,13 @@ def _variants(tree: Tree, writer: RwfWriter | PythonWriter, *, is_rwf: bool) -> 
         # Only `RwfWriter` supports `omits`.
         (False, True) if is_rwf else (False,),
         tree.stop_times(),
+        # First let each outage last until the test's clock ends it. Then try its recorded attempts instead.
         (tree.outages, {}) if tree.outages else ({},),
         (False, True) if has_kinds else (False,),
         # The values of `timed` and `by_arguments`.
         ((False, False), (True, False), (True, True)),
         writer.child_selections(),
+        # The values of `spread`.
         (False, True),
     ):
         yield _Variant(omits, stop, outages, replaces_errors, timed, by_arguments, selects, spread)
@@ -185,16 +188,18 @@ def _try_variant(
             return True
         differences.append(_first_difference(expected, actual, problem))
 
-        # Put the mocks' outcomes in the order of the calls that the test made, and give each outage as many attempts as
-        # the test had time for. If that changes nothing, try sending the messages earlier.
+        # Suppose that branch A called `charge` first in the history, but B did in the test, and so got A's outcome.
+        # Sort the outcomes by the test's order of calls, and last those that it has not made.
         before = calls, in_test
         made = tree.calls(settled)
         order = {(call.step, call.attempt): at for at, call in enumerate(made)}
         calls = sorted(calls, key=lambda call: order.get((call.step, call.attempt), len(order)))
+        # Give each outage as many attempts as the test had time for.
         if outages:
             in_test = in_test | find_outages(made, outages)
         if (calls, in_test) != before:
             continue
+        # Another round would be the same, so the last resort is to send the messages earlier.
         retimed = _before_early_timeout(tree, settled, sent, stop, timed=variant.timed)
         if retimed is None:
             break
@@ -224,6 +229,7 @@ def _before_early_timeout(
     due = tree.early_timeout(settled) if timed or tree.has_pause else None
     if due is None or (moved := moved_before(times, due)) == times:
         return None
+    # `moved` has the times of the messages, and then that of the stop, if there is one.
     moved_events = [each._replace(after=at) for each, at in zip(sent, moved, strict=False)]
     moved_stop = moved[-1] if stop else stop
     return moved_events, moved_stop
@@ -242,6 +248,7 @@ def with_testable_children(top: History) -> History:
         code, name = parent.trace.code, child.started.name
         if name in mocked:
             return False
+        # A Python test can run only Python children. A `.rwf` test can run those that its file declares or imports.
         if isinstance(code, PythonCode):
             return isinstance(child.trace.code, PythonCode)
         return bool(code.sibling(name, 0)) or name in code.importable()
@@ -250,9 +257,9 @@ def with_testable_children(top: History) -> History:
     runs = [each for _, each in kept.tree()]
     all_ids = {each.trace.run_id for _, each in top.tree()}
     if mocked_ids := all_ids - {each.trace.run_id for each in runs}:
-        # `derived` has the positions of the events that one run of the tree has caused in another, such as a signal
-        # between siblings. A test does not supply those. But a mocked run causes nothing, so unmark the events that
-        # came from it.
+        # Suppose that child A has signalled child B. That event of B is marked as `derived`: a test need not send the
+        # signal, since A will. But if A is mocked, it sends nothing. So remove the mark from the events that came from
+        # a mocked run, and the test supplies them.
         mocked_events = (
             e for _, run in top.tree() if run.trace.run_id in mocked_ids for e in run.trace.events
         )
@@ -270,6 +277,7 @@ def _exchanged_with(run: History, others: set[RunId], sent: set[str]) -> Iterato
     for position in run.derived:
         event = run.trace.events[position]
         _, wait = run.trace.steps.get(path_of(event), (0, None))
+        # An *ask* is a step that is addressed to another run, its `target`.
         if isinstance(wait, AskWait):
             if wait.effect.target in others:
                 yield position
@@ -300,7 +308,10 @@ def untested_branches(file: str) -> list[str]:
 
 
 def _describe_step(step: Step) -> str:
-    """Name a step in a message. A child's relative id starts with a slash, which is dropped."""
+    """Name a step in a message. A child's relative id starts with a slash, which is dropped.
+
+    A *generation* is one history of a run. The first has the number 0, and each continue-as-new starts another.
+    """
     child, generation, path = step
     text = f"step `{path}` of the child {child[1:]}" if child else f"step `{path}`"
     return f"{text} in generation {generation}" if generation else text
@@ -317,6 +328,7 @@ def _call_outcomes(
         attempt = "an attempt" if call.step in tree.outages else f"attempt {call.attempt}"
         if not isinstance(call.outcome, WorkflowFailed):
             facts[step] = f"ends in {attempt} with", call.outcome
+        # The error's name is compared only for a mocked child in Python. Elsewhere a test may use another error.
         elif is_python and isinstance(tree.mocked_steps[call.step].wait, ChildWait):
             facts[step] = (f"fails with {call.outcome.name}",)
         else:
@@ -368,6 +380,7 @@ def _outcomes(settled: SettledEvents, tree: Tree, *, stops: bool) -> dict[str, t
     for (child, path), count in messages.items():
         times = f" {count} times" if count > 1 else ""
         facts[f"`{path}` of the child {child}" if child else f"`{path}`"] = (f"arrives{times}",)
+    # A step that was pending at the history's end must be pending when the test stops, too.
     ended = {step for step, event in tree.with_steps(settled) if isinstance(event, h.WaitResolved)}
     for each in tree.pending if stops else ():
         facts[f"at the end {_describe_step(each)}"] = ("has ended" if each in ended else "waits",)

@@ -18,9 +18,11 @@ every large exchange, while the small waits keep renewing the lease. The result 
 keeps failing for the length of a lease ends the session too.
 
 A taker has *slots* for a fixed number of jobs, which all its sessions share. A session *reserves* free slots before it
-asks for jobs, so that two owners cannot fill the same one. Pairs of counts are indexed by *pool*: True for activities
-that run in a subprocess, and False for the others. A job in a queue with limits needs a *permit* from that queue, which
-has a lease of its own. A taker that is stopping is *draining*: it finishes its jobs, and takes no more.
+asks for jobs, so that two owners cannot fill the same one. Jobs are counted in two *pools*, so counts come in pairs:
+(2, 1) means two ordinary jobs, and one that runs in a subprocess. A pair is indexed by a bool, True for a subprocess.
+
+A job in a queue with limits needs a *permit* from that queue, which has a lease of its own. A taker that is stopping is
+*draining*: it finishes its jobs, and takes no more.
 """
 
 from __future__ import annotations
@@ -226,6 +228,7 @@ class Link:
         size, since = self._news.backlog[pool]
         # Count nothing for an owner that does not respond, so that the other owners get the free slots.
         is_stalled = self.loop.time() - self._exchanging_since > STALLED_S
+        # Otherwise leave out the jobs that the exchange in flight has already asked for.
         unrequested = 0 if is_stalled else max(0, size - self.reserved[pool])
         return unrequested, since
 
@@ -235,10 +238,12 @@ class Link:
         while True:
             now = self.clock()
             ends = [self._until, *(each.permitted_until for each in self.jobs.values())]
+            # Wake a millisecond after a lease's end, so that it has surely passed.
             delays = [end - now + 0.001 for end in ends if end > now]
             await asyncio.sleep(min([TICK_S, *delays]))
             self._check_lease()
             for job in [*self.jobs.values()]:
+                # This reports the job's heartbeat, and abandons the job if its permit has expired.
                 job.tick()
             self.wake()
 
@@ -266,14 +271,17 @@ class Link:
                 self._last_error, failing_since = error, min(failing_since, self.clock())
                 self._failures += 1
                 self._check_lease()
+                # The lease still holds, so other requests are renewing it, while this one never gets through.
                 if self.session and self.clock() - failing_since > self._lease_s:
                     raise Unavailable(
                         f"a request of {len(data):,} bytes has failed for {self._lease_s:g} s, although others "
                         f"succeed. Check the limits of proxies and firewalls. The last error: {error}"
                     ) from None
-                wait_s = 0.0  # The lost response may have had news.
+                # The lost response may have had news, so the repeated long poll must return at once.
+                wait_s = 0.0
                 await asyncio.sleep(RETRY_S if self.session else TICK_S)
             else:
+                # A response that comes after the lease's end does not revive the session.
                 self._check_lease()
                 self._last_error, self._failures = None, 0
                 return response, sent_at
@@ -285,6 +293,8 @@ class Link:
         # The responses to a wait and an exchange may arrive out of order. The owner numbers them in `serial`, the first
         # field of the tuple, so `max` keeps the later one.
         self._news = max(self._news, news._replace(orders=[]))
+        # The owner says for how many milliseconds each permit lasts. Like the session's lease, that counts from the
+        # sending of the request.
         permits = {number: sent_at + ms / 1000 for number, ms in news.permits}
         for number, until in permits.items():
             if (job := self.jobs.get(number)) is not None:
@@ -316,9 +326,10 @@ class Link:
             return
         job = self.jobs[order.job] = TakenJob(self, order, activity, known)
         job.permitted_until = permitted_until
+        # A probe takes no slot; see `on_exit`.
         if not order.is_probe:
             taker.running[job.pool] += 1
-            # The job now counts as running, so it no longer needs its reservation.
+            # The job now counts as running, so its pool needs one reserved slot less.
             outside, in_process = (
                 max(0, self.reserved[pool] - (1 if pool == job.pool else 0)) for pool in POOLS
             )
@@ -343,6 +354,7 @@ class Link:
                 await self._due.wait()
             self._exchanging_since, state = self.loop.time(), request.state
             response, sent_at = await self._call("exchange", request)
+            # The response acknowledges the reports of this request, which are the oldest ones.
             for _ in request.reports:
                 self._unacknowledged.popleft()
             if state == "closed":
@@ -362,6 +374,7 @@ class Link:
 
     def _next_exchange(self, number: int, last_state: str) -> protocol.Exchange | None:
         """Build the next exchange and reserve its slots, or return None if there is no reason for one."""
+        # Move the stream items of jobs into the send buffer, but only until that holds one full exchange.
         while self._with_items and self._send_buffer.size < protocol.BATCH_BYTES:
             job = next(iter(self._with_items))
             del self._with_items[job]
@@ -385,6 +398,7 @@ class Link:
         # Close the session only when nothing more is to be sent or expected.
         if (self.is_leaving or is_idle) and not (self._send_buffer.size or has_orders or any(take)):
             state = "closed"
+        # An exchange is worth a request if it delivers reports, asks for jobs, fetches orders, or changes the state.
         if reports or any(take) or has_orders or state != last_state:
             return protocol.Exchange(self.session, number, reports, take, lingers, state)
         return None
@@ -402,6 +416,8 @@ class Link:
             has_news = self._news.has_orders or self._news.serial > before.serial + 1
             is_early = self.clock() - sent_at < POLL_S
             is_unchanged = not has_news and self._news.backlog == before.backlog
+            # An owner with too many open polls responds at once, without news. Repeating such a poll would be a busy
+            # loop, so pause from the second one in a row.
             was_cut_short = wait_s > 0 and is_early and is_unchanged
             empty_responses = empty_responses + 1 if was_cut_short else 0
             if empty_responses > 1:
