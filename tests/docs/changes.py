@@ -36,7 +36,9 @@ ROWS = {
     ),
     "I added or removed a timeout or a deadline": Row({'.timeout("14d")': ""}, {}, "abc", "abc"),
     "I changed the `limit` of a `ForEach`": Row({"limit=2": "limit=1"}, {}, "abc", "abc"),
-    "I changed a log line": Row({SECOND: f'yield from Log("hi"); {SECOND}'}, {}, "abc", "abc"),
+    "I added or changed a log line": Row(
+        {SECOND: f'yield from Log("hi"); {SECOND}'}, {}, "abc", "abc"
+    ),
     "I renamed a helper or a variable": Row({"mail": "post", "sent": "texts"}, {}, "abc", "abc"),
     "I renamed an activity's function": Row(
         {"send": "post"}, {"@activity\n": '@activity("send")\n'}, "abc", "abc"
@@ -84,13 +86,13 @@ ROWS = {
         "abz",
         "abz",
     ),
-    "I added a field to a model": Row(
+    "I added a field to a dataclass or a model": Row(
         {"name: str": "name: str; end: str", '"c"': "customer.end"},
         {"end: str": 'end: str = "z"'},
         "abz",
         "abz",
     ),
-    "I renamed a model's field": Row(
+    "I renamed such a field": Row(
         {"name: str": "title: str"},
         {"title: str": 'title: str; __stored_names__ = {"title": "name"}'},
         "abc",

@@ -60,8 +60,8 @@ CHANGES = {
     "I added a parameter": Edit(
         (VERSION_2, {"Customer) -> Flow": 'Customer, end: str = "") -> Flow'}), NEW_VERSION
     ),
-    "I added a field to a model": FIELD,
-    "I renamed a model's field": RENAMED_FIELD,
+    "I added a field to a dataclass or a model": FIELD,
+    "I renamed such a field": RENAMED_FIELD,
     SINCE_ROW: Edit(({"since=1": "since=2"},), before=(VERSION_2,)),
 }
 MODELS = {
