@@ -70,7 +70,10 @@ class WorldQueues:
         self._newest = newest
         self._declared: set[tuple[str, Limits, str]] = set()
         """The (queue, limits, source) that have been proposed. The source is a caller, or a workflow's version."""
-        self._renewals, self._numbers = count(1), count(1)
+        self._renewals = count(1)
+        """Numbers the `AskPermits` commands."""
+        self._numbers = count(1)
+        """Numbers the attempts."""
         self._waiting: dict[int, QueuedAttempt] = {}
         """The attempts that have not been admitted, by their number in the session."""
         self._waiting_steps: set[int] = set()
@@ -194,7 +197,8 @@ class WorldQueues:
             if not is_running(each.run_id, each.wait.path):
                 del self._admitted[number]
                 self._releases.append(number)
-        requests, self._unsent = [each for each in self._unsent if each in self._waiting], []
+        requests = [each for each in self._unsent if each in self._waiting]
+        self._unsent = []
         releases, self._releases = self._releases, []
         delays, self._delays = self._delays, []
         if not (requests or releases or delays):

@@ -81,7 +81,9 @@ class Deps:
         ``turn_id`` identifies the piece of work, such as the ticket. ``memory`` has what the turns of one attempt
         share.
         """
-        first_users, depth, keys = memory.shared(AttemptTurns).owners, _turn_depth.get(), set()
+        first_users = memory.shared(AttemptTurns).owners
+        depth = _turn_depth.get()
+        keys = set()
         for field in map(self._field, self._paths):
             # An unhashable value, such as a list, is identified by its address, since two deps objects may share it.
             # Any other value, such as a number, is identified by the object that has it and by the field's name.
@@ -133,11 +135,16 @@ class Deps:
                 # Without `stored_deps`, `check_stored` raises for this entry, also when a later attempt reuses the
                 # call.
                 found[path] = [_NOT_STORED, []]
-            for path, (old_text, old) in before.items():
-                encoded, new = encode_output(read_path(self._ctx, path)), self._containers(path)
+            for path, (old_text, old_containers) in before.items():
+                encoded = encode_output(read_path(self._ctx, path))
+                new_containers = self._containers(path)
                 text = _NOT_STORED if encoded.obstacle else encoded.text
                 # The containers that are other objects than before the call.
-                replaced = [each for each in new if old.get(each, new[each]) is not new[each]]
+                replaced = [
+                    inner_path
+                    for inner_path, container in new_containers.items()
+                    if inner_path in old_containers and old_containers[inner_path] is not container
+                ]
                 if replaced or text != old_text:
                     found[path] = [text, replaced]
             return found

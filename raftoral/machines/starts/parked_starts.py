@@ -96,13 +96,15 @@ def command_for(begin: Begin, error: RaftoralError, rules: Rules) -> commands.St
 
 def correct(context: CommandContext, command: commands.CorrectStart) -> Result:
     """Give a parked start the call that its parent has now. One that was stopped meanwhile reports its end again."""
-    old, parent = runs.find(context.txn, command.run_id), children.parent_of(command.parent)
-    former = None if old is None else children.parent_of(old.parent)
-    if old is None or not old.unstarted or parent is None or former is None:
+    old = runs.find(context.txn, command.run_id)
+    new_call = children.parent_of(command.parent)
+    old_call = None if old is None else children.parent_of(old.parent)
+    if old is None or not old.unstarted or new_call is None or old_call is None:
         return ok_result("dropped")
     # A `parent` field identifies a request: the parent run, its step, and `asked`, the log index at which the step
     # asked for the child. Accept only a newer request from the same step of the same parent.
-    if former.asked >= parent.asked or replace(former, asked=parent.asked) != parent:
+    is_newer = new_call.asked > old_call.asked
+    if not is_newer or replace(old_call, asked=new_call.asked) != new_call:
         return ok_result("dropped")
     run = old._replace(parent=command.parent)
     first, *others = runs.history(context.txn, old.id)

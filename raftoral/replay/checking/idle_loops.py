@@ -58,20 +58,21 @@ def plan(run_id: RunId, own: Begin, events: Sequence[bytes]) -> Plan:
 
     The run is replayed as it is, and then again up to its last `HistoryIsLong`, with that answered by true.
     """
-    # `at` is the position of the last `HistoryIsLong`, or that of the first event if there is none.
     decoded = [*map(h.decode, events)]
-    at = max((at for at, each in enumerate(decoded) if _is_length_check(each)), default=0)
-    started, check = decoded[0], decoded[at]
+    # The position of the last `HistoryIsLong`, or that of the first event if there is none.
+    check_at = max((at for at, each in enumerate(decoded) if _is_length_check(each)), default=0)
+    started, check = decoded[0], decoded[check_at]
     assert isinstance(started, h.RunStarted), "every history starts with RunStarted"
     with replayed(run_id, own, events) as replay:
         waits = [*replay.waits.values()]
         if refusal := lost_field(replay):
             return Plan(started=None, why_later="", waits=waits, refusal=refusal)
-        why_later = _why_busy(replay, decoded[at + 1 :])
+        why_later = _why_busy(replay, decoded[check_at + 1 :])
     # The code has not called `HistoryIsLong` yet, so the next generation starts with the same input.
     if not isinstance(check, h.ValueRecorded):
         return Plan(started, why_later, waits)
-    with replayed(run_id, own, [*events[:at], h.encode(check._replace(value=True))]) as replay:
+    pretended_history = [*events[:check_at], h.encode(check._replace(value=True))]
+    with replayed(run_id, own, pretended_history) as replay:
         takes_step = "its code takes a step between `HistoryIsLong` and `ContinueAsNew`"
         # These are the events that the code has yielded after the invented answer.
         match [*map(h.decode, replay.uncommitted)]:
@@ -110,7 +111,8 @@ def _why_busy(replay: Replay, since_check: Sequence[h.Event]) -> str:
     for wait in replay.waits.values():
         # A callback is a step that an external system completes. This one is open, but no code waits for it.
         is_unawaited = isinstance(wait, CallbackWait) and not replay.callbacks.is_awaited(wait)
-        if not (is_unawaited or isinstance(wait, SignalWait | UpdateWait | TimerWait)):
+        is_idle = is_unawaited or isinstance(wait, SignalWait | UpdateWait | TimerWait)
+        if not is_idle:
             return f"it is in the middle of an iteration, at step `{wait.path}`"
         if isinstance(wait, TimerWait) and wait.has_other_date:
             return f"its code now computes another date for `{wait.path}` than the timer that has started"
@@ -138,12 +140,13 @@ def first_events(new: Replay, waits: Sequence[Wait], ahead: int) -> list[h.Event
         events = [*events, h.encode(h.ValueRecorded(check.path, check.kind, value=False))]
         new.feed_all(events)
         events += new.uncommitted
-    first, unused = [*map(h.decode, events)], {**new.waits}
+    first = [*map(h.decode, events)]
+    unmatched_waits = {**new.waits}
     for span, due in timers:
-        paths = [path for path, each in unused.items() if _span(each) == span]
+        paths = [path for path, each in unmatched_waits.items() if _span(each) == span]
         if len(paths) != 1:
             return None
-        first.append(h.TimerStarted(unused.pop(paths[0]).path, Millis(due - ahead)))
+        first.append(h.TimerStarted(unmatched_waits.pop(paths[0]).path, Millis(due - ahead)))
     # Other events cannot be written in advance. The id of a child, for example, would depend on the generation.
     return first if all(_is_no_work(each) or _is_length_check(each) for each in first) else None
 

@@ -213,11 +213,8 @@ class Masker:
         items = [self.value(v, secret=self._is_secret(k) or secret) for k, v in value.items()]
         if _inner_tag(value)[:1] == RECORD:
             return _retagged(value, dict(zip(value, items, strict=True)))
-        # Stored keys are strings. If the original keys were something else, `extra` has a list of them, or just the tag
-        # that they all share, such as "$int". Rebuild them, so that each mask gets its key's type.
-        originals = getattr(value, "extra", None)
-        if isinstance(originals, str):
-            originals = [int(k) if originals == "$int" else tagged(originals, k) for k in value]
+        # Mask the keys as the code had them, so that the mask of a number is a number too.
+        originals = _original_keys(value)
         # The stored form of each new key -> (the key itself, its value).
         pairs = {}
         for at, (text, key, item) in enumerate(zip(value, originals or value, items, strict=True)):
@@ -270,6 +267,18 @@ class Masker:
                 return instant_of(0)
             case _:
                 return value
+
+
+def _original_keys(value: dict[str, Any]) -> Any:
+    """Return the keys that a map had in the code; None if they were plain strings.
+
+    Stored keys are strings, so ``{7: "a"}`` is stored as ``{"7": "a"}``. The map's ``extra`` then has a list of the
+    original keys, or just the tag that they all share, such as "$int".
+    """
+    extra = getattr(value, "extra", None)
+    if isinstance(extra, str):
+        return [int(key) if extra == "$int" else tagged(extra, key) for key in value]
+    return extra
 
 
 def _inner_tag(value: Any) -> str:

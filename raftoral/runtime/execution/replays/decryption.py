@@ -82,11 +82,8 @@ class Decryptor:
         core, reader = cached.core, self._port.reader
         # The replay could not be built earlier, perhaps because the history was not decrypted. Try again, unless it has
         # failed for good or a decryption is in progress. With no items, `ensure_decrypted` tests only the latter.
-        if (
-            core.replay is None
-            and not core.obstacles.prevents_replay
-            and vault.ensure_decrypted(())
-        ):
+        needs_replay = core.replay is None and not core.obstacles.prevents_replay
+        if needs_replay and vault.ensure_decrypted(()):
             self._replayer.build(cached)
         if core.replay is None and cached.definition is not None:
             # The run still has no replay. Decrypt its history all the same, because another version of the code may
@@ -133,10 +130,10 @@ def _sealed_for(reader: Reader, run_id: RunId, waits: Iterable[Wait]) -> list[by
     for wait in waits:
         if isinstance(wait, (SignalWait, UpdateWait)):
             oldest = runs.oldest_mail if isinstance(wait, SignalWait) else runs.oldest_update
-            mail = oldest(reader, run_id, wait.effect.name)
-            # `mail[1]` is the message's payload.
-            if mail and (payload := sealed_in(mail[1])):
-                sealed.append(payload)
+            if mail := oldest(reader, run_id, wait.effect.name):
+                _message_id, message = mail
+                if payload := sealed_in(message):
+                    sealed.append(payload)
         elif type(wait) is CallbackWait:
             if result := callback_results.event_of(reader, run_id, wait.path):
                 sealed.append(result)
