@@ -54,7 +54,8 @@ class WorldQueues:
     """Declares the queues of a world, and requests and releases the permits of its attempts.
 
     ``registered`` are the queues of the registry. A queue that nothing declares has no limits. ``newest`` returns the
-    version of a workflow that new runs take.
+    version of a workflow that new runs take. ``reader`` reads the state machine's data, and ``propose`` applies a
+    command to it.
     """
 
     def __init__(
@@ -69,7 +70,7 @@ class WorldQueues:
         self._registered = registered
         self._newest = newest
         self._declared: set[tuple[str, Limits, str]] = set()
-        """The (queue, limits, source) that have been proposed. The source is a caller, or a workflow's version."""
+        """The (queue, limits, source) that `_declare` has sent to the state machine, so that it sends each once."""
         self._renewals = count(1)
         """Numbers the `AskPermits` commands."""
         self._numbers = count(1)
@@ -77,7 +78,7 @@ class WorldQueues:
         self._waiting: dict[int, QueuedAttempt] = {}
         """The attempts that have not been admitted, by their number in the session."""
         self._waiting_steps: set[int] = set()
-        """The `id` of the `ComputeWait` of each of those."""
+        """The ``id()`` of the `ComputeWait` of each of those, so that `is_waiting` needs no search."""
         self._unsent: list[int] = []
         """The attempts whose permits the next `exchange` requests."""
         self._granted: deque[int] = deque()
@@ -95,7 +96,7 @@ class WorldQueues:
         return bool(self._declared)
 
     def warnings(self, what: queue_warnings.Queued, place: Place | Begin) -> list[str]:
-        """Return the warnings that a node gives for a call in a queue."""
+        """Return the warnings that a node gives for a call in a queue. ``what`` describes what is queued."""
         # The calling code may state the queue's limits itself. A `Place`, which is a named tuple, has them in
         # `declared`, and a `Begin` has them as text.
         if isinstance(place, tuple):
@@ -106,17 +107,23 @@ class WorldQueues:
         return [*queue_warnings.in_queue(what, place.queue, bool(place.key), stated, registered)]
 
     def _declare(self, name: str, limits: Limits | None, run_id: str = "") -> None:
-        """Give a queue the ``limits`` that a caller or the run ``run_id`` states, or else those of the registry."""
+        """Give a queue the ``limits`` that the calling code states, or else those of the registry.
+
+        ``run_id`` is the run whose code states them. It is empty if the test itself starts a run in the queue.
+        """
+        # The state machine records where limits come from: a workflow's version, such as "order@2", or else `CALLER`.
         run = runs.find(self._reader, RunId(run_id)) if run_id and limits is not None else None
         source = CALLER if run is None else f"{run.name}@{run.version}"
         if limits is None:
+            # The call only names the queue. If that exists already, its limits stay.
             if queues.find(self._reader, name) is not None:
                 return
             limits = self._registered[name].limits if name in self._registered else Limits()
         elif (name, limits, source) in self._declared:
             return
         self._declared.add((name, limits, source))
-        # A run of an older version `defers`: it must not replace the limits that other code has declared.
+        # Suppose that version 2 of a workflow has raised the limit, and a run of version 1 still states the old one.
+        # That run `defers`: it must not replace the limits that other code has declared.
         defers = run is not None and run.version != self._newest(run.name)
         self._propose(queues.command_for(name, limits, declared=True, source=source, defers=defers))
 
@@ -197,6 +204,7 @@ class WorldQueues:
             if not is_running(each.run_id, each.wait.path):
                 del self._admitted[number]
                 self._releases.append(number)
+        # An attempt that was withdrawn before its request was sent needs no permit.
         requests = [each for each in self._unsent if each in self._waiting]
         self._unsent = []
         releases, self._releases = self._releases, []
@@ -204,24 +212,28 @@ class WorldQueues:
         if not (requests or releases or delays):
             # Nothing to send. But a rate limit may allow more permits by now, which `TendQueues` grants.
             if is_due := bool(self._declared) and queues.may_grant(self._reader, now):
+                # `TendQueues` can also end expired sessions, but the world's never expires, so the lists are empty.
                 self._propose(TendQueues(sessions=[], renewals=[]))
             return is_due
         places = [self._waiting[each].place for each in requests]
+        # A queue must have its limits before a permit is requested from it.
         for number, place in zip(requests, places, strict=True):
             limits = None if place.declared is None else place.declared.limits
             self._declare(place.queue, limits, self._waiting[number].run_id)
-        # A world has no node's id. `back` are the numbers to release and `asks` those to request. The next four lists
-        # have one item for each request, and the last three one for each delay.
+        # The world has no node id, hence `NO_NODE`.
         renewal = AskPermits(
             NO_NODE,
             _SESSION,
             renewal=next(self._renewals),
+            # The numbers of the attempts that give their permits or requests back.
             back=releases,
+            # The numbers of the new requests, and then four lists with one item for each of them.
             asks=requests,
             queues=[each.queue for each in places],
             keys=[each.key for each in places],
             priorities=[each.priority for each in places],
             since=[now] * len(requests),
+            # Three lists with one item for each delay.
             delayed_queues=[place.queue for place, _ in delays],
             delayed_keys=[place.key for place, _ in delays],
             delays=[delay for _, delay in delays],
@@ -243,6 +255,7 @@ class WorldQueues:
         """Return the future timestamps at which a rate allows a waiting attempt or run to start."""
         waiting = queues.waiting_queues(self._reader) if self._declared else []
         times = [queues.rate_allows_at(self._reader, each) for each in waiting]
+        # A queue may also limit the rate of each key, such as a customer, apart from its overall rate.
         if any(each.limits and each.limits.has_key_rate for each in waiting):
             times.append(Millis(key_rates.next_due(self._reader)))
         return [at for at in times if at > now]

@@ -7,14 +7,17 @@ reuses the tool's stored result without calling it. The findings would be empty.
 
     {"deps.findings": ['["late delivery"]', []]}      {path: [the field's new value as JSON text, replaced]}
 
-A list or another container is restored in place, since the activity may have its own reference to it. But if the tool
-has assigned a new one, as in ``deps.findings = []``, the old one must stay as it was. ``replaced`` lists such paths.
+Here ``replaced`` is empty. A container, such as a list, is normally restored in place, since the activity may have its
+own reference to it. But if the tool has assigned a new one, as in ``deps.findings = []``, the old one must stay as it
+was. ``replaced`` lists such paths.
 
 Two kinds of change cannot be repeated. The call's result is stored all the same, so that the tool is not called again:
 
 - A listed field gets a value that cannot be stored, such as an open file. The attempt then fails.
 - A field changes that is not listed. The attempt fails too, unless the user has passed some ``stored_deps``, even an
   empty list. The field may then be a mere cache, so there is only a warning.
+
+A *turn* is one run of an agent. `Deps.owned` keeps two turns from storing the same field.
 """
 
 from __future__ import annotations
@@ -51,7 +54,7 @@ _NOT_STORED: Final = ""
 """Stands in a call's changes in place of the JSON text, if the field's new value was not stored."""
 
 _turn_depth: ContextVar[int] = ContextVar("depth", default=0)
-"""How many *turns*, runs of an agent, enclose the current code. That is more than one inside a sub-agent."""
+"""How many turns enclose the current code. That is more than one inside a sub-agent."""
 
 
 class Deps:
@@ -81,12 +84,14 @@ class Deps:
         ``turn_id`` identifies the piece of work, such as the ticket. ``memory`` has what the turns of one attempt
         share.
         """
+        # A key identifies a field. This maps each key to the first turn that has used it in this attempt.
         first_users = memory.shared(AttemptTurns).owners
         depth = _turn_depth.get()
         keys = set()
         for field in map(self._field, self._paths):
-            # An unhashable value, such as a list, is identified by its address, since two deps objects may share it.
-            # Any other value, such as a number, is identified by the object that has it and by the field's name.
+            # Two deps objects may share one list, so a mutable (unhashable) value is identified by its own address. Two
+            # equal numbers may be the same object by chance, so any other value is identified by the object that has it
+            # (`owner`) and by the field's name.
             is_mutable = type(field.value).__hash__ is None
             shared, name = (field.value, "") if is_mutable else (field.owner, field.key)
             key = f"{depth} {id(shared)} {name}"
@@ -94,7 +99,8 @@ class Deps:
             first_turn_id, _ = first_users.setdefault(key, (turn_id, shared))
             # `running_names` has the keys of the turns that are running now.
             is_in_use = key in memory.running_names
-            # A top-level turn may not take a field over even from an ended turn of another ticket.
+            # Even once the turn of ticket 7 has ended, ticket 8 may not take its field over, since the values stored
+            # for ticket 8 would include the work of ticket 7. Sub-agents may use a field one after another.
             belongs_to_other_id = first_turn_id != turn_id and depth == 0
             if is_in_use or belongs_to_other_id:
                 raise UsageError(
@@ -126,20 +132,22 @@ class Deps:
         def changes() -> dict[str, list[Any]]:
             found: dict[str, list[Any]] = {}
             unlisted_now = self._unlisted_data()
+            # First the fields that `stored_deps` does not list, which should not have changed.
             for path in unlisted_before | unlisted_now:
                 if unlisted_before.get(path) == unlisted_now.get(path):
                     continue
                 if self._has_stored_deps:
                     warn_once(f"{_undeclared(path, actor)}, unless it is only a cache")
                     break
-                # Without `stored_deps`, `check_stored` raises for this entry, also when a later attempt reuses the
-                # call.
+                # Record the change as not stored. `check_stored` then raises for it, both in this attempt and in a
+                # later one that reuses the call.
                 found[path] = [_NOT_STORED, []]
+            # Then the listed fields. An `obstacle` is the reason why a value cannot be stored.
             for path, (old_text, old_containers) in before.items():
                 encoded = encode_output(read_path(self._ctx, path))
                 new_containers = self._containers(path)
                 text = _NOT_STORED if encoded.obstacle else encoded.text
-                # The containers that are other objects than before the call.
+                # The paths at which the call has put a new container in place of the old one.
                 replaced = [
                     inner_path
                     for inner_path, container in new_containers.items()
@@ -181,6 +189,7 @@ class Deps:
     def check_stored(self, changes: Mapping[str, list[Any]], actor: str) -> None:
         """Raise `UsageError` for a change that was not stored, unless the user's options accept that."""
         for path, (text, _) in changes.items():
+            # Without the option `stored_deps`, no field may change. With it, a change of an unlisted field is accepted.
             if text == _NOT_STORED and not self._has_stored_deps:
                 raise UsageError(
                     f"{_undeclared(path, actor)}. If it is only a cache, write `stored_deps=[]`"
@@ -225,7 +234,8 @@ class Deps:
         if skips(root) or isinstance(root.value, list | set):
             fields = [root]
         else:
-            # The deps may be a named tuple, a dict, a model or a dataclass. Any other object has its `__dict__`.
+            # The deps may be a named tuple, which has `_asdict`, or a dict, a Pydantic model or a dataclass, which
+            # `members_of` reads. For any other object, its `__dict__` is used.
             named = (
                 root.value._asdict()
                 if hasattr(type(root.value), "_asdict")

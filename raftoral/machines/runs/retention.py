@@ -5,9 +5,9 @@ purge every finished run. So retention is measured by the Raft group's *age*, wh
 While anything can expire, its leader proposes `Forget` every ten seconds. Each adds the elapsed time, but at most a
 minute, so downtime hardly counts either.
 
-Each ended history of a run, or *generation*, has an entry in the *expiry index*, which is sorted by the age at which it
-is due. The last generation expires last, and takes the run with it. A small *tombstone* then keeps the id reserved
-(`raftoral.machines.records.purged_runs`).
+A run that is retried or continues as new starts another history, and these are its *generations*. Each ended one has an
+entry in the *expiry index*, which is sorted by the age at which it is due. The last generation expires last, and takes
+the run with it. A small *tombstone* then keeps the id reserved (`raftoral.machines.records.purged_runs`).
 
 A history can have tens of thousands of keys, and deleting them at once would stall the group. So no log entry deletes
 more keys than its limit. The next one continues, and meanwhile the run's id cannot be used.
@@ -72,7 +72,7 @@ def age(context: CommandContext) -> Millis:
 
 
 def expiry_date(reader: Reader, run: Run) -> int:
-    """Return the group's time before which an ended run is not purged. Downtime postpones it."""
+    """Return the date, on the group's clock, before which an ended run is not purged. Downtime postpones it."""
     remaining = runs.expiry(run, run.ended_age) - _age_at(reader, group_time.log_time(reader))
     return group_time.now(reader) + remaining
 
@@ -92,16 +92,20 @@ def stored_age(reader: Reader) -> Millis:
 
 def has_expiring(reader: Reader) -> bool:
     """Return whether anything is waiting to expire. If not, a `Forget` would do nothing."""
-    # In this order: the expiry index, tombstones, generation counters (see `record_survey`), runs whose start message
-    # may still arrive again, runs that need `retain`, notes about deletions, and the chunks of large forks and of large
-    # commands.
     prefixes = (
+        # The expiry index.
         keyspace.REMOVABLE,
+        # Tombstones.
         keyspace.FREE_IDS,
+        # The counters that outlive purged runs; see `record_survey`.
         keyspace.DUE_COUNTERS,
+        # Runs whose start message may still arrive again; see `forget`.
         keyspace.STARTED_BY,
+        # Runs that need `retain`.
         keyspace.MIGRATED,
+        # Notes about deletions, such as the mark that `delete_now` stores.
         keyspace.EXPIRING_NOTES,
+        # The chunks of large forks, which are copies of a run, and of large commands.
         keyspace.STAGED_FORKS,
         keyspace.UPLOADS,
     )
@@ -140,7 +144,8 @@ def with_retention(context: CommandContext, run: Run, history: Millis, id_: Mill
     The id stays reserved for at least as long as before.
     """
     if history < run.retention and runs.oldest_generation(context.txn, run) < run.generation:
-        # A run outlives its earlier generations, whose expiry is already fixed.
+        # Suppose that the retention drops from 30 days to 1. The earlier generations still expire after 30, and the run
+        # must outlive them. So keep it for at least the old period from now.
         run = run._replace(kept_until=Millis(max(run.kept_until, age(context) + run.retention)))
     return run._replace(retention=history, id_retention=max(id_, run.id_retention))
 
@@ -166,7 +171,7 @@ def forget(context: CommandContext, command: commands.Forget) -> Result:
     for at, generation, run_id in list(due):
         if budget <= 0:
             break
-        # An invalid entry was left by a deleted run. It is only removed, at the end of this loop's body.
+        # An entry is invalid if its run has been deleted since. It is then dropped from the index, and purges nothing.
         is_valid = is_valid_expiry(context.txn, at, generation, run_id)
         if is_valid and (unresolved := _with_unresolved_step(context, run_id, generation)):
             _postpone(context.txn, unresolved, now)
@@ -176,9 +181,9 @@ def forget(context: CommandContext, command: commands.Forget) -> Result:
             _postpone(context.txn, hub, now)
             budget -= 1
             continue
-        # The leader has looked up the parents: a child is `kept` if an ancestor still needs it, and else `released`. A
-        # child in neither list stays due until the leader has looked it up too. A command of an early release lacks
-        # `spares_children`, and purges children like any other run.
+        # The leader has looked up the parents beforehand. A child that it lists as `released` is purged, and one that
+        # is `kept` is postponed. One in neither list stays due until the leader has looked it up too. A command of an
+        # early release lacks `spares_children`, and purges children like any other run.
         may_be_spared = is_valid and command.spares_children and run_id not in released
         if may_be_spared and (child := _ended_child(context.txn, run_id, generation)):
             if run_id in kept:
@@ -213,7 +218,8 @@ def _with_unresolved_step(context: CommandContext, run_id: RunId, generation: in
 def _needed_hub(context: CommandContext, run_id: RunId, generation: int) -> Run | None:
     """Return the run if ``generation`` is its last history, and it is a hub that must stay.
 
-    A hub stays while its key is in use, and while it lists an event that has expired although a run had to read it.
+    A hub stays while its key has a subscriber or an unexpired event. It also stays while it is counted as having lost
+    an event, one that expired before a subscriber had read it.
     """
     run = runs.find(context.txn, run_id) if topic_ids.is_hub_id(run_id) else None
     is_last = run is not None and run.generation == generation
@@ -234,9 +240,9 @@ def due_children(
 ) -> dict[RunId, list[tuple[RunId, int]]]:
     """Return the children among the next ``limit`` expired histories, each with the ancestors that keep it.
 
-    Those are its parent and its top-level run, as pairs (id, `Run.key_generation`). An ancestor keeps the child only
-    while it is live with that number, which rises when it continues as new. So a run that continues as new forever does
-    not keep all its children.
+    Those are its parent and its top-level run. Each is given as a pair: its id, and the `Run.key_generation` that it
+    had when the child's branch of the tree began. That number rises when a run continues as new, and an ancestor keeps
+    the child only while it is live with the same number. So a run that loops forever does not keep all its children.
     """
     now, due = _age_at(reader, log_time), {}
     for at, generation, run_id in islice(runs.expiring_histories(reader), limit):
@@ -256,7 +262,8 @@ def due_children(
 def record_survey(context: CommandContext, command: commands.SurveyedCounters) -> Result:
     """Drop the generation counters for which the leader has found no descendants in any group.
 
-    Such a counter outlives a purged run, so that a later run with its id does not give its children ids that are taken.
+    A child's id has its top-level run's generation, as in "order-7/0/pay". If `order-7` is purged and started again
+    while that child exists, the new run must not begin at 0. So its counter outlives it.
     """
     generation_counters.record_survey(context.txn, command, age(context))
     return ok_result()
@@ -275,7 +282,7 @@ def is_valid_expiry(reader: Reader, due: Millis, generation: int, run_id: RunId)
     run = runs.find(reader, run_id)
     return (
         run is not None
-        # A run ``is_referenced`` while another group depends on it. It then has no entry yet.
+        # A run has no entry yet while it is live, or while another group depends on it (`is_referenced`).
         and not (run.live or run.is_referenced)
         and (due, generation) == (runs.expiry(run, run.ended_age), run.generation)
     )
@@ -314,9 +321,9 @@ def _remove_run(context: CommandContext, run: Run, limit: int, *, deleted: bool 
     # A run that has not completed keeps its subscriptions to topics until now, since it may be retried.
     if run.subscribes:
         subscriptions.end_all(context, run)
-    # A late attempt of a terminated run could still commit its transaction in the application's database. The node
-    # prevents that by writing a conflicting row, a *bar*, for which it needs the history
-    # (`raftoral.machines.runs.pending_bars`). So the event `Forgotten` carries the history that is deleted here.
+    # Suppose that a user terminates a run and deletes it, while an attempt is still in a transaction on the
+    # application's database. The node keeps that from committing by writing a conflicting row, a *bar*. It needs the
+    # run's history for that, so the event `Forgotten` carries it.
     may_need_bars = deleted and run.status == runs.TERMINATED
     history = (*runs.history(context.txn, run.id),) if may_need_bars else ()
     _remove_record(context.txn, run, deleted=deleted, keeps_sent=context.supports("inputs_as_sent"))
@@ -327,7 +334,8 @@ def _remove_run(context: CommandContext, run: Run, limit: int, *, deleted: bool 
 def _remove_record(txn: Transaction, run: Run, *, deleted: bool, keeps_sent: bool) -> None:
     """Replace a run's record and indexes with its tombstone, and with what a later run with its id must know.
 
-    With ``keeps_sent``, the tombstone also has a digest of the start as its caller sent it.
+    With ``keeps_sent``, the tombstone also has a digest of the start request as its caller sent it. That is false for
+    the log entries of earlier releases.
     """
     search.clear(txn, run)
     runs.remove(txn, run)
@@ -345,9 +353,8 @@ def drop_unreadable(txn: Transaction, run: Run) -> None:
     # An unfinished deletion within this run has nothing left to delete.
     if (txn.get(keyspace.PARTIAL_DELETE) or b"").startswith(prefix):
         txn.delete(keyspace.PARTIAL_DELETE)
-    # The run has entries in the index for listings, by values that it has stored, and in the expiry index, by its
-    # generations. Neither is known any more, so scan both indexes. Their keys have 16 bytes between the prefix and the
-    # id.
+    # The run also has entries in the index for listings and in the expiry index. Their keys cannot be computed without
+    # the run's data, so scan both. Each key is the prefix, then 16 bytes, then the run's id.
     for index in (keyspace.LISTS, keyspace.REMOVABLE):
         for key in [key for key, _ in txn.scan(index) if key[len(index) + 16 :] == run.id.encode()]:
             txn.delete(key)

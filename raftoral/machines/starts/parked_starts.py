@@ -59,7 +59,7 @@ def refusal_of(error: InvalidInput | UnknownDefinition) -> list[str]:
 def command_for(begin: Begin, error: RaftoralError, rules: Rules) -> commands.StartRun | None:
     """Return the command that creates a parked start. ``begin``, the message that starts a run, has met ``error``.
 
-    Return None if the run should not wait, because other code would not help, or for the reasons in the comments.
+    Return None if the run should not wait, as for an error that other code would not cure.
     ``rules`` are the flags for this release's behaviour, which every new run records.
     """
     if not isinstance(error, InvalidInput | UnknownDefinition):
@@ -70,8 +70,8 @@ def command_for(begin: Begin, error: RaftoralError, rules: Rules) -> commands.St
         return None
     refusal = refusal_of(error)
     error_name, _message = refusal
-    # If the parent's code has declared that it expects this error (`raises`), it gets the error. And a message with the
-    # policy `REVIVE` only asks to retry an existing child, so it must not create one.
+    # If the parent's code has declared that it expects this error (`raises`), it gets the error at once. And a retried
+    # parent sends the policy `REVIVE` only to retry an existing child, so that must not create one.
     if error_name in begin.raises.split() or begin.policy == commands.REVIVE:
         return None
     # The run has no code yet, so the two fields that identify its code, a hash and an index in the catalog, are empty.
@@ -89,7 +89,7 @@ def command_for(begin: Begin, error: RaftoralError, rules: Rules) -> commands.St
         # parent may ask to retry it. With `thorough`, that retry repeats every failure that led to the run's end.
         thorough=begin.policy != commands.JOIN,
         refusal=refusal,
-        # The parameters' names, if the input is positional.
+        # The names of the child's parameters, if the parent has passed its arguments by position.
         parameters=begin.parameters,
     )
 
@@ -99,15 +99,17 @@ def correct(context: CommandContext, command: commands.CorrectStart) -> Result:
     old = runs.find(context.txn, command.run_id)
     new_call = children.parent_of(command.parent)
     old_call = None if old is None else children.parent_of(old.parent)
+    # There is nothing to correct if the child is gone, has got its code meanwhile, or has no parent.
     if old is None or not old.unstarted or new_call is None or old_call is None:
         return ok_result("dropped")
-    # A `parent` field identifies a request: the parent run, its step, and `asked`, the log index at which the step
-    # asked for the child. Accept only a newer request from the same step of the same parent.
+    # Each call names the parent run, its step, and `asked`, the log index at which the step asked for the child. Accept
+    # only a newer call that is the same in everything else.
     is_newer = new_call.asked > old_call.asked
     if not is_newer or replace(old_call, asked=new_call.asked) != new_call:
         return ok_result("dropped")
     run = old._replace(parent=command.parent)
     first, *others = runs.history(context.txn, old.id)
+    # The child still waits. Put the new name and input into its first event, and into its stored request.
     if old.live:
         given, started = unpack_value(command.input), history.decode(first)
         run = _with_encryption(context, run, given)
@@ -136,7 +138,8 @@ def correct(context: CommandContext, command: commands.CorrectStart) -> Result:
 
 def _with_encryption(context: CommandContext, run: Run, given: Value) -> Run:
     """Return a parked start that takes the input ``given``. It has no code yet, so it can still become encrypted."""
-    # "Sealed" means encrypted.
+    # `sealed_in` finds the ciphertext of an encrypted value. `check_sealed` refuses a value that does not fit the run,
+    # such as a plain one for a run that was encrypted from its start.
     is_encrypted = history.sealed_in(given) is not None
     run = run._replace(**transitions.encryption_fields(context, run, encrypts=is_encrypted))
     check_sealed(run, given)
@@ -145,16 +148,20 @@ def _with_encryption(context: CommandContext, run: Run, given: Value) -> Run:
 
 def start(context: CommandContext, command: commands.StartParked) -> Result:
     """Give a parked start its version and its validated input, or store the new reason for which it waits."""
+    # The leader has tried the stored request on the deployed code, and sends the resulting `StartRun`.
     accepted = commands.decode(command.start)
     if not isinstance(accepted, commands.StartRun):
         raise UsageError("a parked start is completed by a start")
     old = runs.find(context.txn, accepted.run_id)
     is_waiting = old is not None and old.live and old.unstarted and old.paused is None
-    # The run has been stopped, paused, started or replaced since the leader looked at it.
+    # The run has been stopped, paused or started since the leader looked at it. Or it has been replaced: `generation`
+    # numbers the successive histories under one run id.
     if old is None or not is_waiting or old.generation != command.generation:
         return ok_result("dropped")
+    # The parent has corrected its call since. A log entry from before the cluster had that feature skips this test,
+    # because it must keep the effect that it had then.
     if accepted.parent != old.parent and context.supports("corrected_calls"):
-        return ok_result("dropped")  # Its call has been corrected since.
+        return ok_result("dropped")
     request = start_requests.get(context.txn, old.id)
     # The deployed code still refuses it, perhaps for another reason.
     if accepted.refusal:
@@ -172,12 +179,13 @@ def start(context: CommandContext, command: commands.StartParked) -> Result:
         input_hash=starting.input_hash(accepted),
         catalog_index=accepted.catalog_index,
         search=tuple(accepted.search),
-        # `retention` is how long the run is kept after its end. A run whose `generation` is above 0 may still have the
-        # histories of earlier generations, so its retention must not shrink.
+        # `retention` is how long the run is kept after its end. Earlier histories under this id may still be stored,
+        # and the run must outlive them. So it must not shrink if there were any.
         retention=max(accepted.retention, old.retention) if old.generation else accepted.retention,
         id_retention=accepted.id_retention,
         unstarted=False,
         refusal_kind="",
+        # Choose the node that executes the run.
         **owners.owner_fields(context, owners.choose_owner(context.txn, accepted)),
     )
     first = starting.first_event(context, run, given, starting.check_rules(accepted.rules))

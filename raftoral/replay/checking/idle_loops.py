@@ -56,7 +56,8 @@ class Plan(NamedTuple):
 def plan(run_id: RunId, own: Begin, events: Sequence[bytes]) -> Plan:
     """Decide whether a run can continue as new now. ``own`` starts its current code.
 
-    The run is replayed as it is, and then again up to its last `HistoryIsLong`, with that answered by true.
+    The run is replayed as it is, to see whether it has only waited. It is then replayed up to its last `HistoryIsLong`,
+    with that answered by true, to get the next input.
     """
     decoded = [*map(h.decode, events)]
     # The position of the last `HistoryIsLong`, or that of the first event if there is none.
@@ -74,15 +75,19 @@ def plan(run_id: RunId, own: Begin, events: Sequence[bytes]) -> Plan:
     pretended_history = [*events[:check_at], h.encode(check._replace(value=True))]
     with replayed(run_id, own, pretended_history) as replay:
         takes_step = "its code takes a step between `HistoryIsLong` and `ContinueAsNew`"
-        # These are the events that the code has yielded after the invented answer.
+        # `uncommitted` has the events that the code has produced beyond the given history, so after the pretended
+        # answer.
         match [*map(h.decode, replay.uncommitted)]:
             case [*before, h.ContinuedAsNew(new_input)]:
                 why_later = why_later or ("" if all(map(_is_no_work, before)) else takes_step)
                 return Plan(started._replace(input=new_input), why_later, waits)
+            # The code does not restart. It returns, or raises an error that is a bug, at which a node would *park*
+            # (block) the run.
             case _ if replay.ended or replay.bugs:
                 verb = "end" if replay.ended else "park"
                 refusal = f"its code would {verb} it if `HistoryIsLong` were true"
                 return Plan(started=None, why_later="", waits=waits, refusal=refusal)
+            # The code waits for some step before it restarts, so the next input is not known.
             case _:
                 return Plan(started=None, why_later=why_later or takes_step, waits=waits)
 
@@ -90,10 +95,10 @@ def plan(run_id: RunId, own: Begin, events: Sequence[bytes]) -> Plan:
 def lost_field(replay: Replay) -> str:
     """Return why continuing as new would lose a stored field for good, or "".
 
-    The code may have read an object without a field that its class no longer has. The new input would be built from
-    that, and the history that still has the field would be gone.
+    Suppose that the history has a customer with the field ``vat_id``, which an edit has removed from the class. The
+    replay reads the customer without it, so the next generation's input would lack it too.
     """
-    # `undeclared` names such fields, except those that their class lists in `__removed_fields__`.
+    # `undeclared` names such fields, except those that their class gives up on purpose in `__removed_fields__`.
     if replay.left_out is None or not replay.left_out.undeclared:
         return ""
     return (
@@ -109,13 +114,17 @@ def _why_busy(replay: Replay, since_check: Sequence[h.Event]) -> str:
     """
     # Look at the pending steps first, since an activity that is still running has no event yet.
     for wait in replay.waits.values():
-        # A callback is a step that an external system completes. This one is open, but no code waits for it.
+        # A callback is a step that an external system completes. One that the code has opened but does not wait for
+        # does not keep the run busy. Nor does a wait for a message or a timer.
         is_unawaited = isinstance(wait, CallbackWait) and not replay.callbacks.is_awaited(wait)
         is_idle = is_unawaited or isinstance(wait, SignalWait | UpdateWait | TimerWait)
         if not is_idle:
             return f"it is in the middle of an iteration, at step `{wait.path}`"
+        # A `SleepUntil` is not carried over, since the code computes its date again. If that date differs, as after an
+        # edit, the restart would move the timer.
         if isinstance(wait, TimerWait) and wait.has_other_date:
             return f"its code now computes another date for `{wait.path}` than the timer that has started"
+    # Then look at what has happened since the check, including the events that are not committed yet.
     for event in (*since_check, *map(h.decode, replay.uncommitted)):
         if not _is_no_work(event):
             step = f", after step `{path}`" if (path := getattr(event, "path", "")) else ""
@@ -126,8 +135,9 @@ def _why_busy(replay: Replay, since_check: Sequence[h.Event]) -> str:
 def first_events(new: Replay, waits: Sequence[Wait], ahead: int) -> list[h.Event] | None:
     """Return the events with which a ``new`` generation takes over the started timers of ``waits``; None if it cannot.
 
-    For each timer, the new code must begin with exactly one wait of the same length. The old generation's clock is
-    ``ahead`` of the new one's by that many milliseconds.
+    Suppose that the old `Sleep("30d")` is due on 1 May. The new code must begin with exactly one wait of 30 days, which
+    then gets a `TimerStarted` for 1 May. Due times are on their generation's own clock, and the old one is ``ahead`` of
+    the new one by that many milliseconds.
     """
     # The length and the due time of each timer that has started.
     timers = [(_span(each), due) for each in waits if (due := getattr(each, "due", None))]
@@ -135,7 +145,7 @@ def first_events(new: Replay, waits: Sequence[Wait], ahead: int) -> list[h.Event
     if not timers:
         return []
     events = new.uncommitted
-    # A loop starts with its check, so answer that to reach its first real wait.
+    # A loop starts with `HistoryIsLong`. Answer that with false, so that the new code reaches its first real wait.
     if isinstance(check := new.waiting, ValueWait) and isinstance(check.effect, HistoryIsLong):
         events = [*events, h.encode(h.ValueRecorded(check.path, check.kind, value=False))]
         new.feed_all(events)
@@ -152,7 +162,7 @@ def first_events(new: Replay, waits: Sequence[Wait], ahead: int) -> list[h.Event
 
 
 def _span(wait: Wait) -> timedelta | None:
-    """Return the length of a wait's timer. `SleepUntil` has none, since the code supplies its date again."""
+    """Return the length of a `Sleep`, or the timeout of a wait for a signal; None for any other wait."""
     if isinstance(wait, TimerWait) and isinstance(wait.effect, Sleep):
         return as_span(wait.effect.span)
     return wait.effect.within if isinstance(wait, SignalWait) else None
@@ -168,6 +178,7 @@ def _is_no_work(event: h.Event) -> bool:
     # the handler has changed one.
     if isinstance(event, h.UpdateAnswered):
         return not (event.ok or event.replayed)
+    # These are bookkeeping. `CellSet` sets a checkpoint of the run, and `BranchesOpened` starts concurrent branches.
     return isinstance(
         event, h.CellSet | h.Logged | h.BranchesOpened | h.TimerStarted | h.Paused | h.Resumed
     )

@@ -1,15 +1,16 @@
 """Replaces the secret values in events with dummy values of the same types.
 
-`redacting` replays the code on the masked events, so a mask must still pass the code's validation. It therefore keeps
-the form of its secret, and the digits of a serial number keep different secrets apart:
+A user redacts a run's history in order to share it, and the workflow's code must still replay it. So a dummy value, a
+*mask*, must pass the code's validation. It keeps the form of its secret, and the digits of a serial number keep
+different secrets apart:
 
     "ann@example.com"    "000@0000000.001"    the first secret string
     "2026-05-01"         "1970-01-03"         the second
     250                  1
     True                 False
 
-A value of an enum or a `Literal` becomes one of its type's *choices* (`choices`). A *tag* on a stored value names the
-Python type that it had, and a mask keeps it.
+A value of an enum or a `Literal` becomes one of the values that its type allows, its *choices*. A *tag* on a stored
+value names the Python type that it had, and a mask keeps it. A *record* is an object that is stored as its fields.
 
 A `Masker` sees the events twice. The first pass collects the secrets. After `Masker.finish`, the second also replaces
 them where they occur inside other values.
@@ -84,9 +85,10 @@ class Masker:
         # The keys of secret maps that were masked.
         self.masked_keys: set[str] = set()
         self._names, self._choices, self._keeps_key = names, choices, keeps_key
-        # Secret -> mask. The size of this dict is the next serial number.
+        # Secret -> mask. The size of this dict is the next serial number. The empty string is its own mask.
         self._masks: dict[str, str] = {"": ""}
         self._byte_masks: dict[bytes, bytes] = {}
+        # Replaces secrets inside longer values. It is empty during the first pass.
         self._substrings = Substrings()
 
     def finish(self) -> None:
@@ -138,8 +140,10 @@ class Masker:
         new = {
             name: self.value(getattr(event, name)) for name in _VALUE_FIELDS if hasattr(event, name)
         }
-        # The step's own name: "charge" for the path "items[2]/charge#outcome".
+        # The step's own name, without the steps around it and without a suffix: "charge" for the path
+        # "items[2]/charge#outcome".
         step = path_of(event).rpartition("/")[2].partition("#")[0]
+        # If the whole step is redacted, its result, failure or heartbeat is a secret, whatever its fields are called.
         if new.keys() & {"value", "error", "details"} and self._is_secret(step):
             match event:
                 case h.AttemptFailed():
@@ -172,13 +176,15 @@ class Masker:
 
     def value(self, value: Any, *, secret: bool = False) -> Any:
         """Mask a value recursively. ``secret`` means that it lies within a redacted field or step."""
-        # `like` returns the values that an enum or a `Literal` allows in place of this one; None if it is of neither. A
-        # secret choice becomes the first of them, also where it occurs again outside a redacted field.
+        # `like` returns the values that an enum or a `Literal` allows in place of this one; None if it is of neither.
         choices = self._choices.like(value)
+        # A secret choice becomes the first of them. So does a string that is known as a secret from elsewhere, since it
+        # would reveal that secret here.
         if choices and (secret or (isinstance(value, str) and value in self._masks)):
             return self._choose(value, choices[0])
         match value:
-            # A `.rwf` enum case with fields. The name of the case stays.
+            # An enum of the workflow language (`.rwf`) can have cases with fields, stored like `["Card", {"number":
+            # ...}]`. The name of the case stays, and only its fields are masked.
             case [case, fields] if choices is not None and isinstance(case, str):
                 return [
                     case,
@@ -211,18 +217,20 @@ class Masker:
     def _map(self, value: dict[str, Any], *, secret: bool) -> Any:
         """Mask the values of a map, and its keys too unless it is a record, whose keys are the names of its fields."""
         items = [self.value(v, secret=self._is_secret(k) or secret) for k, v in value.items()]
+        # The first character of a tag says what kind of value it is, as in "@Order" for a record.
         if _inner_tag(value)[:1] == RECORD:
             return _retagged(value, dict(zip(value, items, strict=True)))
         # Mask the keys as the code had them, so that the mask of a number is a number too.
         originals = _original_keys(value)
-        # The stored form of each new key -> (the key itself, its value).
+        # The stored text of each masked key -> (the masked key, its masked value).
         pairs = {}
         for at, (text, key, item) in enumerate(zip(value, originals or value, items, strict=True)):
+            # A key of a map that is no secret may still contain one.
             masked = self._key(text, key, at) if secret else self.value(key)
             pairs[str(flatten(masked, packable=True))] = masked, item
         result = {text: item for text, (_, item) in pairs.items()}
-        # A plain map is stored sorted. If masking has changed the order of its keys, only a tagged map keeps the code's
-        # order.
+        # A plain map is stored sorted by key, and a tagged map in its own order. The code must meet the entries in the
+        # same order as before, so use a tagged map if the masked keys are no longer sorted.
         if not isinstance(value, TaggedMap) and [*result] == sorted(result):
             return result
         keys = [key for key, _ in pairs.values()] if originals else None
@@ -239,7 +247,7 @@ class Masker:
 
     def _mask_text(self, text: str, tag: str = "") -> str:
         """Return the mask of a secret string, and create one on first use."""
-        # An exact `str`, without the tag.
+        # A tagged string is a subclass of `str`. This gives the plain string.
         text = str.__str__(text)
         return self._masks.setdefault(text, _mask(text, len(self._masks), tag))
 
@@ -259,6 +267,7 @@ class Masker:
             case bool():
                 return False
             case int() | float() | Decimal() | timedelta():
+                # The mask is 1 of the same type, which for a `timedelta` is a day.
                 plain = payload_of(value) if isinstance(value, Tagged) else value
                 return _retagged(value, type(plain)(1))
             case Money():
@@ -294,6 +303,7 @@ def _retagged(old: Any, payload: Any) -> Any:
 def _mask(text: str, number: int, tag: str) -> str:
     """Return the mask with this number. It keeps the form of the text, so a date, an address or a UUID stays valid."""
     if _DATE.fullmatch(text):
+        # The number selects the day. The first ten characters are the date, and any time after them becomes zeros.
         return (date(1970, 1, 1) + timedelta(number)).isoformat() + re.sub(r"\d", "0", text[10:])
     if _TIME.fullmatch(text):
         return f"{number // 3600 % 24:02}:{number // 60 % 60:02}:{number % 60:02}"

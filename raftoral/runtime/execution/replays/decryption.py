@@ -12,6 +12,8 @@ decrypted: the history before a replay is built, new events before they are fed,
 `Vault.ensure_decrypted` returns True if the given items are ready, and otherwise starts decrypting them. Committed
 events that wait for decryption are the vault's *backlog*. A *sealed* value is an encrypted one, and a *sealer* wraps
 the cluster's codec. ``cached.core`` is the run's state machine, and its ``replay`` runs the workflow's code.
+
+The last two functions serve callers that only inspect a run: `plain_history` and `wait_until_replayed`.
 """
 
 from __future__ import annotations
@@ -73,28 +75,32 @@ class Decryptor:
             return
         on_decrypted = partial(self._on_decrypted, cached.id)
         core.decrypted = cached.vault = Vault(sealer, core.run, on_decrypted)
-        # A run may have become encrypted by a retry. The calls that it recorded before stay in plaintext.
+        # A run that started unencrypted may have become encrypted when it was retried. The calls that it had recorded
+        # by then stay in plaintext, so tell the vault which they are.
         cached.vault.readable = readable_calls.of_run(self._port.reader, core.run)
         self._replayer.build(cached)
 
     def catch_up(self, cached: CachedRun, vault: Vault) -> bool:
         """Feed a run its decrypted events. Return whether everything that it may read next is decrypted."""
         core, reader = cached.core, self._port.reader
-        # The replay could not be built earlier, perhaps because the history was not decrypted. Try again, unless it has
-        # failed for good or a decryption is in progress. With no items, `ensure_decrypted` tests only the latter.
+        # The replay could not be built earlier, perhaps because the history was not decrypted. Try again, unless an
+        # error has ruled that out (`prevents_replay`).
         needs_replay = core.replay is None and not core.obstacles.prevents_replay
+        # With no items, `ensure_decrypted` only tests that no decryption is in progress.
         if needs_replay and vault.ensure_decrypted(()):
             self._replayer.build(cached)
         if core.replay is None and cached.definition is not None:
-            # The run still has no replay. Decrypt its history all the same, because another version of the code may
-            # have to be checked against it.
+            # The workflow's code (`definition`) is loaded, but the run still has no replay. Decrypt its history all the
+            # same, because another version of the code may have to be checked against it.
             vault.ensure_decrypted(runs.live_history(reader, cached.id))
         if vault.backlog and not self._feed_backlog(cached, vault):
             return False
-        # What the run reads next is known only once its code has processed all events. `unfed` has those that are left.
-        # If one time slice is not enough, or the code was aborted as too slow, have the run processed again.
+        # What the run reads next is known only once its code has processed all events. `unfed` has those that are left,
+        # and `advance` feeds them for one time slice.
         if (replay := core.replay) is not None and replay.unfed:
             self._replayer.advance(cached, replay)
+            # Either the slice was too short, or the replay was discarded, as when a step of the code took too long. Use
+            # the callback to have the run processed again, although nothing is being decrypted.
             if replay.unfed or cached.is_aborted:
                 self._on_decrypted(cached.id)
                 return False
@@ -113,6 +119,7 @@ class Decryptor:
         for item in backlog:
             if isinstance(item, Committed):
                 fed += item.events
+                # The same notification, with its events in plaintext.
                 plain = Committed(item.run, item.base, [*map(vault.event, item.events)])
                 core.step(plain)
             else:
@@ -134,6 +141,7 @@ def _sealed_for(reader: Reader, run_id: RunId, waits: Iterable[Wait]) -> list[by
                 _message_id, message = mail
                 if payload := sealed_in(message):
                     sealed.append(payload)
+        # A step that an external system completes, whose result may have arrived.
         elif type(wait) is CallbackWait:
             if result := callback_results.event_of(reader, run_id, wait.path):
                 sealed.append(result)
@@ -148,8 +156,8 @@ def _sealed_for(reader: Reader, run_id: RunId, waits: Iterable[Wait]) -> list[by
 def prepare_history(reader: Reader, cached: CachedRun, vault: Vault) -> bool:
     """Return whether all events and calls that a new replay reads are decrypted. If not, start decrypting them."""
     run = cached.core.run
-    # A replay reads more than the history: the state of open attempts, such as their heartbeats, and the results that a
-    # retry has kept from the run's earlier histories.
+    # A replay reads more than the history. First comes the state of open attempts, such as their heartbeats. The other
+    # three apply when a failed run is retried: it starts a new history, and keeps results from its earlier ones.
     others = (
         *runs.events_outside_history(reader, run),
         *reuse.events_of(reader, run),
