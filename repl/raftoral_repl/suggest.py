@@ -20,7 +20,7 @@ import re
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.errors import RaftoralError
 from raftoral.replay.waits import SignalWait, UpdateWait
@@ -33,6 +33,22 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from raftoral_repl.session import Session
+
+_SUGGESTIONS_MAX: Final = 200
+_PREVIEW_WIDTH: Final = 40
+"""How many characters of a field's value are shown beside its name."""
+
+_STARTS_EXPRESSION: Final = re.compile(r"\b(if|returns|fails) |[=(]")
+"""What precedes an expression among a command's arguments, as in ``break charge if total > 5``."""
+_KEYWORD: Final = re.compile(r"(?<![\w-])[a-z]{2,}\b(?!:)")
+"""A lowercase word of a usage string, such as ``start``, but no ``--option`` and no prefix such as ``event:``."""
+_FIELD_BEING_TYPED: Final = re.compile(r"(?:^|,)\s*(\w*)$")
+"""The start of a field's name at the end of some arguments: ``no`` in ``by="ann", no``."""
+_OUTSIDE_OPERAND: Final = re.compile(r"""[^\w.\[\]"'-]""")
+"""A character that separates operands such as ``order.items[0]``, ``"paid"`` and ``-1``."""
+_COMPARED_NAME: Final = re.compile(r"(\w+)\s*[=!]=\s*$")
+"""The name before a final ``==`` or ``!=``."""
+_STRING_OR_COMMENT: Final = re.compile(r""""(\\.|[^"\\])*"|'(\\.|[^'\\])*'|(^|\s)#.*""")
 
 
 class Suggestion(NamedTuple):
@@ -51,7 +67,7 @@ def suggest(session: Session, text: str) -> list[Suggestion]:
         for prefix, word, description in _candidates(session, text.lstrip()):
             if word.startswith(prefix):
                 suggestions.setdefault(word, Suggestion(word, len(prefix), description))
-    return [*suggestions.values()][:200]
+    return [*suggestions.values()][:_SUGGESTIONS_MAX]
 
 
 def _candidates(session: Session, text: str) -> Iterator[tuple[str, str, str]]:
@@ -59,13 +75,13 @@ def _candidates(session: Session, text: str) -> Iterator[tuple[str, str, str]]:
     first, space, rest = text.partition(" ")
     # The first word may be an abbreviation. Unless a space follows it and it selects exactly one command, treat the
     # input as an expression.
-    usage = find_commands(first)[0].usage if space and len(find_commands(first)) == 1 else "EXPR"
+    matches = find_commands(first) if space else []
+    usage = matches[0].usage if len(matches) == 1 else "EXPR"
     if not space or "COMMAND" in usage:
         yield from ((rest if space else first, name, each.help) for name, each in COMMANDS.items())
     if first in ("new", "signal", "update") and space:
         yield from _call_candidates(session, first, rest)
-    # An expression also follows `if`, `returns`, `fails`, "=" or "(".
-    if usage.strip("[]") == "EXPR" or re.search(r"\b(if|returns|fails) |[=(]", rest):
+    if usage.strip("[]") == "EXPR" or _STARTS_EXPRESSION.search(rest):
         yield from _expression_candidates(session, text)
     else:
         yield from _argument_candidates(session, text, usage)
@@ -92,13 +108,12 @@ def _argument_candidates(session: Session, text: str, usage: str) -> Iterator[tu
 
 def _argument_words(session: Session, first: str, rest: str, usage: str) -> list[str]:
     """Return the words that may follow the command ``first``: its keywords, and the names that ``usage`` takes."""
-    # The lowercase words of a usage string are its keywords, except for a prefix such as "event:".
-    words = re.findall(r"(?<![\w-])[a-z]{2,}\b(?!:)", usage)
+    words = _KEYWORD.findall(usage)
     # Steps and functions are offered only as the first argument.
     if " " not in rest and re.search("KEY|ACTIVITY", usage):
         trace, steps = session.trace, [*pending_steps(session.run.root)]
-        waits = [*(each.wait.path for each in steps), *(each.name for each in steps)]
-        words = [*waits, *known_locations(trace), *words, *trace.code.callables()]
+        pending = [*(each.wait.path for each in steps), *(each.name for each in steps)]
+        words = [*pending, *known_locations(trace), *words, *trace.code.callables()]
     if "MARK" in usage:
         words += [f"'{name}" for name in session.run.marks]
     if "BRANCH" in usage:
@@ -119,7 +134,7 @@ def _call_candidates(session: Session, command: str, rest: str) -> Iterator[tupl
         # Offer the messages that the run or its children wait for, and those that this trace has waited for earlier.
         # Each item of `waits` is (trace, wait).
         kind = SignalWait if command == "signal" else UpdateWait
-        waits = [(s.history.trace, s.wait) for s in pending_steps(session.run.root)]
+        waits = [(step.history.trace, step.wait) for step in pending_steps(session.run.root)]
         waits += [(session.trace, wait) for _, wait in session.trace.steps.values()]
         calls = {
             wait.effect.name: (trace.code, trace.code.message_fields(wait))
@@ -131,27 +146,33 @@ def _call_candidates(session: Session, command: str, rest: str) -> Iterator[tupl
         for callee, (code, fields) in calls.items():
             # Complete up to the first field, as in `approve(by=`. A field with an empty name stands for a single value,
             # and gives `approve(`. Without any fields, the completion is `approve()`.
-            first = next((key and key + code.name_separator for key in fields), ")")
-            yield name, f"{callee}({first}", code.call_text(callee, fields)
-    elif name in calls and (prefix := re.search(r"(?:^|,)\s*(\w*)$", arguments)):
+            first_field = next(iter(fields), None)
+            if first_field is None:
+                tail = ")"
+            else:
+                tail = first_field + code.name_separator if first_field else ""
+            yield name, f"{callee}({tail}", code.call_text(callee, fields)
+    elif name in calls and (typing := _FIELD_BEING_TYPED.search(arguments)):
+        prefix = typing[1]
         code, fields = calls[name]
         for key, kind_text in fields.items():
             if key and not re.search(rf"\b{key}\s*[:=]", arguments):
-                yield prefix[1], key + code.name_separator, kind_text
+                yield prefix, key + code.name_separator, kind_text
 
 
 def _expression_candidates(session: Session, text: str) -> Iterator[tuple[str, str, str]]:
     """Yield names in scope, fields after a dot, and after ``==`` or ``!=`` the variable's values in this run."""
     # The expression that is being typed, such as `order.items[0].na`.
-    prefix = re.split(r"""[^\w.\[\]"'-]""", text)[-1]
+    prefix = _OUTSIDE_OPERAND.split(text)[-1]
     code = session.code
     yield from ((prefix, name, "kept by `let`") for name in session.names)
     if session.opened is None:
         yield from ((prefix, name, "") for name in code.names())
         return
     trace = session.trace
-    if compared := re.search(r"(\w+)\s*[=!]=\s*$", text.removesuffix(prefix)):
-        values = dict.fromkeys(stop.variables.get(compared[1], "...") for stop in trace.stops)
+    if compared := _COMPARED_NAME.search(text.removesuffix(prefix)):
+        variable = compared[1]
+        values = dict.fromkeys(stop.variables.get(variable, "...") for stop in trace.stops)
         yield from (
             # A value with "..." is truncated, and so is no valid expression.
             (prefix, value, "a value in this run")
@@ -165,8 +186,8 @@ def _expression_candidates(session: Session, text: str) -> Iterator[tuple[str, s
     if owner := prefix.rpartition(".")[0]:
         yield from session.with_scope(
             lambda scope: [
-                (prefix, f"{owner}.{name}", code.text(part, 40))
-                for name, part in islice(code.parts(code.evaluate(owner, scope)), 200)
+                (prefix, f"{owner}.{name}", code.text(part, _PREVIEW_WIDTH))
+                for name, part in islice(code.parts(code.evaluate(owner, scope)), _SUGGESTIONS_MAX)
                 if name.isidentifier()
             ],
         )
@@ -175,8 +196,9 @@ def _expression_candidates(session: Session, text: str) -> Iterator[tuple[str, s
 def is_complete(text: str) -> bool:
     """Return whether the input is complete. Input with an open bracket continues on the next line."""
     # Brackets in strings and comments do not count.
-    code = re.sub(r""""(\\.|[^"\\])*"|'(\\.|[^'\\])*'|(^|\s)#.*""", "", text)
+    code = _STRING_OR_COMMENT.sub("", text)
     if text.startswith("/"):
         return True  # A search.
+    opened, closed = sum(map(code.count, "([{")), sum(map(code.count, ")]}"))
     # An empty line ends the input even if a bracket is open.
-    return sum(map(code.count, "([{")) <= sum(map(code.count, ")]}")) or text.endswith("\n")
+    return closed >= opened or text.endswith("\n")

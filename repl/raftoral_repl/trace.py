@@ -191,7 +191,8 @@ class Trace:
         if holds and not isinstance(self.events[-1], RunEnded):
             # The end stop lies at the first pending step. If that is the held one, prefer the end, since the user's
             # next command continues from there.
-            return len(self.stops) - 1 if next(iter(self.waits)) in holds else min(holds.values())
+            first_pending, end_stop = next(iter(self.waits)), len(self.stops) - 1
+            return end_stop if first_pending in holds else min(holds.values())
         stops = (
             at
             for at, e in events
@@ -202,12 +203,12 @@ class Trace:
 
     def awaited(self, wait: Wait) -> Awaited:
         """Return a step that the run waits for, with the line of its statement."""
-        at = self.steps[wait.path][0] if wait.path in self.steps else -1
+        at, _ = self.steps.get(wait.path, (-1, None))
         return awaited_of(wait, self.stops[at].line if at >= 0 else 0, self.code.notation)
 
     def name_of(self, path: str) -> str:
         """Return the name of a step's activity, workflow, signal or update; empty for other steps."""
-        wait = self.steps[path][1] if path in self.steps else None
+        _, wait = self.steps.get(path, (-1, None))
         if isinstance(wait, ComputeWait):
             return wait.effect.call.activity
         if isinstance(wait, AskWait):
@@ -274,25 +275,27 @@ class Trace:
         result = visited.get(statement, UsageError("no statement has run at this position"))
         if isinstance(result, RaftoralError):
             raise result
-        return result[0]
+        (value,) = result
+        return value
 
     def evaluate_everywhere(self, expression: str, names: Mapping[str, Typed]) -> dict[int, str]:
         """Format an expression at every statement where it is defined. Raises `UsageError` if there is none."""
-        if expression not in self._texts or self._texts[expression][0] is not names:
-            statements = (at for at, stop in enumerate(self.stops) if stop.kind == "statement")
-            results = self.visit(
-                statements,
-                lambda scope: self.code.text(self.code.evaluate(expression, scope), 1_000),
-                names,
-            )
-            texts = {at: text for at, text in results.items() if isinstance(text, str)}
-            if not texts:
-                raise UsageError(
-                    f"the expression has no value at any statement: "
-                    f"{next(reversed(results.values()), 'no statement runs')}"
-                )
-            self._texts[expression] = names, texts
-        return self._texts[expression][1]
+        if expression in self._texts:
+            cached_names, texts = self._texts[expression]
+            if cached_names is names:
+                return texts
+        statements = (at for at, stop in enumerate(self.stops) if stop.kind == "statement")
+        results = self.visit(
+            statements,
+            lambda scope: self.code.text(self.code.evaluate(expression, scope), 1_000),
+            names,
+        )
+        texts = {at: text for at, text in results.items() if isinstance(text, str)}
+        if not texts:
+            last_error = next(reversed(results.values()), "no statement runs")
+            raise UsageError(f"the expression has no value at any statement: {last_error}")
+        self._texts[expression] = names, texts
+        return texts
 
 
 def path_of(event: Event) -> str:
@@ -341,7 +344,8 @@ class _Recorder(Replay):
         if thread is not None and thread.stops:
             return thread.stops[-1]
         if branch.compensation is not None and branch.path in self._trace.steps:
-            return self._trace.steps[branch.path][0]
+            requested_by, _ = self._trace.steps[branch.path]
+            return requested_by
         outer = branch.caller or (branch.join.parent if branch.join else None)
         return -1 if outer is None else self._current_statement(outer)
 
@@ -350,7 +354,8 @@ class _Recorder(Replay):
         stops, code = self._trace.stops, self._trace.code
         if len(stops) >= STOPS_MAX:
             raise _StopReplay
-        self._pure_stops += frame in self._pure
+        if frame in self._pure:
+            self._pure_stops += 1
         variables = {}
         for name, typed in code.variables(scope).items():
             last_value, text = self._texts.get(name, (_UNSEEN, ""))
@@ -361,7 +366,8 @@ class _Recorder(Replay):
                 self._texts[name] = typed.value, text
             variables[name] = text
         shared = stops[-1].variables if stops[-1].variables == variables else variables
-        frame.last, caller = len(stops), frame.parent.last if frame.parent else -1
+        caller = frame.parent.last if frame.parent else -1
+        frame.last = len(stops)
         self.set_frame(frame)
         stops.append(
             Stop("statement", self.position, frame, file, line, shared, frame.last, caller, column)
@@ -419,12 +425,12 @@ class _Recorder(Replay):
     def cause(self) -> int | None:
         """Return the stop that raised the error that ended or parked the run."""
         last = self._trace.events[-1]
-        error = (
-            # `_ended_with` is the workflow's (result, error).
-            self._ended_with[1] if isinstance(last, RunEnded) and last.status == "failed" else None
-        )
-        error = next((bug for _, bug in self.bugs.values()), error)
-        return self._errors[id(error)][0] if id(error) in self._errors else None
+        error: BaseException | None = None
+        if isinstance(last, RunEnded) and last.status == "failed":
+            _result, error = self._ended_with
+        error = next((bug for _message, bug in self.bugs.values()), error)
+        at, _ = self._errors.get(id(error), (None, None))
+        return at
 
     # The following methods override hooks of `Replay`, to note what it does.
     def _advance(self, branch: Branch, error: BaseException | None, value: object) -> None:

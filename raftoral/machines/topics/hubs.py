@@ -252,8 +252,8 @@ def _forward(
         receipts.must_read(context.txn, hub_id) or not find(context.txn, hub_id).keep
     )
     # `published_at` orders the event among the subscriber's other messages. A resent one has `sent_at` instead.
-    is_dated = context.supports("ordered_inlets") and not event.is_resent
-    published_at = (event.written_at or event.at) if is_dated else 0
+    is_ordered = context.supports("ordered_inlets") and not event.is_resent
+    published_at = (event.written_at or event.at) if is_ordered else 0
     messages = []
     for run_id, each in receivers:
         command = commands.DeliverEvent(
@@ -354,13 +354,14 @@ def take_expired_ids(context: CommandContext, hub: Run) -> list[str]:
     time.
     """
     keep, prefix = find(context.txn, hub.id).keep, keyspace.run_prefix(hub.id) + ID_TIMES
-    until = context.log_time - keep - keep // 8 - hub.retention
+    event_lifetime = keep + keep // 8
+    until = context.log_time - event_lifetime - hub.retention
     if not keep or until <= 0:
         return []
     end = prefix + keyspace.u64(until)
     keys = (key for key, _ in islice(context.txn.scan(prefix), IDS_EXPIRED_AT_ONCE))
     # The keys are sorted by time, so take those below `end`.
-    expired = [*takewhile(end.__gt__, keys)]
+    expired = [*takewhile(lambda key: key < end, keys)]
     for key in expired:
         context.txn.delete(key)
     return [key[len(end) :].decode() for key in expired]
@@ -374,9 +375,12 @@ def next_expiry(reader: Reader, hub_id: str, hub: Hub) -> int:
 def is_needed(context: CommandContext, hub_id: str) -> bool:
     """Return whether an ended hub must not be purged: it has a subscriber, or an event that has not expired."""
     hub = find(context.txn, hub_id)
-    if hub.subscribers or not hub.events:
-        return bool(hub.subscribers)
-    return _event(context.txn, hub_id, hub.end - 1).at + hub.keep > context.now
+    if hub.subscribers:
+        return True
+    if not hub.events:
+        return False
+    newest = _event(context.txn, hub_id, hub.end - 1)
+    return newest.at + hub.keep > context.now
 
 
 # ------------------------------------------------------------------ subscribers

@@ -17,7 +17,7 @@ import shlex
 from dataclasses import dataclass, field, replace
 from datetime import datetime  # noqa: TC003 - a workflow's annotations are evaluated
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from raftoral.advice.wording import did_you_mean, plural
 from raftoral.codec import pack_record
@@ -177,7 +177,9 @@ def _page(
     # a replay accepts an `Alert` that differs from the recorded one.
     step = step.best_effort().retry(PAGE_ATTEMPTS, first="1s").allow_changed_arguments()
     try:
-        yield from step if page.attempt_timeout else step.timeout("1m")
+        if not page.attempt_timeout:
+            step = step.timeout("1m")
+        yield from step
     except WorkflowFailed:
         # The step has failed for good, as with a result that cannot be stored. The alert goes on without this page.
         return
@@ -240,6 +242,13 @@ def _advice(cause: CauseView) -> str:
     return f"see `raftoral {command}`"
 
 
+class _Sent(NamedTuple):
+    """The last report to an alert's run: how many ``runs`` had its cause, and when it was sent, in milliseconds."""
+
+    runs: int
+    at: int
+
+
 class Watch:
     """Compares the causes with the open alerts of one `Alerts`. Forgetting its state only repeats reports."""
 
@@ -248,8 +257,8 @@ class Watch:
         self.prefix = f"{alerts.name}:"
         """The start of the ids of the alerts' runs. A whole id is ``PREFIX`` + ``KIND-DIGEST``."""
         self.selection = Selection(sorted(alerts.kinds), sorted(alerts.workflows or ()))
-        self._sent: dict[str, tuple[int, int]] = {}
-        """For each alert's id, ``(number of runs in its last report, time of that report in milliseconds)``."""
+        self._sent: dict[str, _Sent] = {}
+        """The last report to each alert, by its id."""
         self._gone_since: dict[str, int] = {}
         """For each open alert whose cause is gone, when that was first noticed."""
 
@@ -271,11 +280,12 @@ class Watch:
             for each, since in self._gone_since.items()
             if now - since >= self._patience(view, each) and not self._is_reported_cleared(each)
         ]
-        return [*(each for each in present.values() if self._is_news(each, now)), *cleared]
+        news = [each for each in present.values() if self._is_news(each, now)]
+        return news + cleared
 
     def on_sent(self, report: Alert, now: int) -> None:
         """Note that a run has got its report."""
-        self._sent[report.id] = report.runs, now
+        self._sent[report.id] = _Sent(report.runs, now)
 
     def clear_times(self) -> Iterator[int]:
         """Yield the times at which the alerts whose causes are gone may be cleared."""
@@ -283,16 +293,13 @@ class Watch:
 
     def _is_news(self, alert: Alert, now: int) -> bool:
         """Return whether a cause is new, has grown by a quarter, or has changed and was last reported long ago."""
-        runs, at = self._sent.get(alert.id, (0, 0))
-        has_grown = 4 * alert.runs >= 5 * runs
-        return has_grown or (alert.runs != runs and now - at >= REFRESH_MS)
+        last = self._sent.get(alert.id, _Sent(runs=0, at=0))
+        has_grown = 4 * alert.runs >= 5 * last.runs
+        return has_grown or (alert.runs != last.runs and now - last.at >= REFRESH_MS)
 
     def _is_reported_cleared(self, alert_id: str) -> bool:
         """Return whether an alert's last report was "cleared", which has 0 runs. It need not be sent twice."""
-        if alert_id not in self._sent:
-            return False
-        runs, _ = self._sent[alert_id]
-        return runs == 0
+        return alert_id in self._sent and self._sent[alert_id].runs == 0
 
     def _kind_of(self, alert_id: str) -> str:
         return alert_id.removeprefix(self.prefix).partition("-")[0]
@@ -304,10 +311,10 @@ class Watch:
 
     def _patience(self, view: AttentionView, alert_id: str) -> int:
         """Return for how many milliseconds a cause must be gone before its alert is cleared."""
-        return (
-            # `view.silent` lists the nodes that do not respond.
-            TAKEOVER_MS if view.silent and self._kind_of(alert_id) in _OF_OWNERS else CLEAR_AFTER_MS
-        )
+        # `view.silent` lists the nodes that do not respond.
+        if view.silent and self._kind_of(alert_id) in _OF_OWNERS:
+            return TAKEOVER_MS
+        return CLEAR_AFTER_MS
 
     def _alerts_of(self, causes: Iterable[CauseView]) -> dict[str, Alert]:
         """Return the selected causes by their ids. Those that differ only in their messages are one."""
@@ -330,16 +337,16 @@ class Watch:
         else:
             text = f"{cause_line(cause)} ({plural(cause.runs, 'run')} of {cause.workflow}, such as {cause.examples[0]})"
         return Alert(
-            alert_id,
-            "open",
-            f"{text}; {_advice(cause)}",
-            cause.kind,
-            cause.workflow,
-            cause.version,
-            cause.step,
-            cause.error,
-            cause.runs,
-            cause.examples,
-            cause.where,
-            cause.message,
+            id=alert_id,
+            state="open",
+            text=f"{text}; {_advice(cause)}",
+            kind=cause.kind,
+            workflow=cause.workflow,
+            version=cause.version,
+            step=cause.step,
+            error=cause.error,
+            runs=cause.runs,
+            examples=cause.examples,
+            where=cause.where,
+            message=cause.message,
         )

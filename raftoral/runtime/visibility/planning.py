@@ -53,7 +53,7 @@ def sources(
     index by parent is complete; a group from an earlier release may still be filling it.
     """
     # A `Condition` is (field, operator, values). The simple criteria apply to every alternative.
-    base = [
+    simple = [
         Condition(field, op, [value])
         for field, op, value in (
             ("status", "in", run_filter.status),
@@ -66,7 +66,7 @@ def sources(
     # An ordered set.
     chosen: dict[Range | RunId, None] = {}
     for conditions in where.alternatives:
-        chosen |= dict.fromkeys(_narrowest(base + conditions, now, sealer, by_parent))
+        chosen |= dict.fromkeys(_narrowest(simple + conditions, now, sealer, by_parent))
         # If one alternative needs all runs, or the ranges are too many, one scan of the simple criteria serves all.
         if Range(keyspace.EVERYTHING) in chosen or len(chosen) > FACETS_MAX:
             return [run_filter.range()]
@@ -83,8 +83,9 @@ def _narrowest(
     if start >= end:
         return []
     # A `Range` is a facet with bounds on the start time. None stands for no bound.
-    period = start or None, None if end == _NEVER else end
-    return [Range(facet, *period) for facet in _facets(conditions, sealer, by_parent)]
+    lower = start or None
+    upper = None if end == _NEVER else end
+    return [Range(facet, lower, upper) for facet in _facets(conditions, sealer, by_parent)]
 
 
 def _allowed_values(conditions: list[Condition], field: str) -> set[str] | None:
@@ -102,9 +103,10 @@ def _period(conditions: list[Condition], now: int) -> tuple[int, int]:
         times = [now - millis_of(each) for each in values] if field == "age" else values
         # An age runs the other way: `age < 2h` is a lower bound for the start. A strict bound is treated as an
         # inclusive one, which only adds candidates.
-        if op == "in" or op.startswith("<" if field == "age" else ">"):
+        later_than, earlier_than = ("<", ">") if field == "age" else (">", "<")
+        if op == "in" or op.startswith(later_than):
             start = max(start, min(times))
-        if op == "in" or op.startswith(">" if field == "age" else "<"):
+        if op == "in" or op.startswith(earlier_than):
             end = min(end, max(times) + 1)
     return start, end
 
@@ -148,8 +150,10 @@ def _possible_statuses(conditions: list[Condition]) -> set[Any] | None:
     statuses = _allowed_values(conditions, "status")
     for field, op, values in conditions:
         # `step == ""` matches runs without a step, so it rules out no status.
-        if field == "error" or (field == "step" and op == "in" and all(values)):
-            possible = _WITH_ERROR if field == "error" else _WITH_STEP
+        needs_step = field == "step" and op == "in" and all(values)
+        needs_error = field == "error"
+        if needs_error or needs_step:
+            possible = _WITH_ERROR if needs_error else _WITH_STEP
             statuses = {*possible} if statuses is None else statuses & possible
     return statuses
 
@@ -191,7 +195,9 @@ def _stored_forms(value: Any, *, is_encrypted: bool) -> list[Any]:
         case Money(amount, currency):
             return [Money(each, currency) for each in with_trailing_zeros(amount)]
         case int() | Decimal():
-            forms = with_trailing_zeros(Decimal(value))
-            return [*forms, float(value), *([int(value)] if value == int(value) else [])]
+            forms: list[Any] = [*with_trailing_zeros(Decimal(value)), float(value)]
+            if value == int(value):
+                forms.append(int(value))
+            return forms
         case _:
             raise InvalidInput("this value is not indexed")

@@ -55,6 +55,13 @@ if TYPE_CHECKING:
 CONTEXT: Final = 20
 """Number of events or steps to list on each side of the current one."""
 BAR_WIDTH: Final = 30
+_ONE_LINE_WIDTH: Final = 60
+"""`pp` expands a value whose text is longer than this."""
+_INDENT_MAX: Final = 12
+"""`pp` expands no value at this indent, which is six levels deep."""
+_LINES_AROUND: Final = 5
+_VERSION: Final = re.compile(r"v\d+|.*\.(rwf|py(:[a-zA-Z_]\w*)?)")
+"""A version of the code, as in ``v2``, ``order.rwf``, ``order.py`` or ``shop.py:order``."""
 # `NAME = EXPR`.
 LET: Final = re.compile(r"([^\W\d]\w*)\s*=(?!=)\s*(.+)", re.DOTALL)
 
@@ -119,8 +126,8 @@ def _pp(session: Session, text: str) -> Output:
 
 def _pretty_lines(code: Code, name: str, value: Typed, indent: str) -> Iterator[str]:
     """Yield a value on one line if it is short, or else its type followed by its indented parts."""
-    # Each level indents by two, so at most six are expanded.
-    parts = [*code.parts(value)] if len(code.text(value, 60)) > 60 and len(indent) < 12 else []
+    is_long = len(code.text(value, _ONE_LINE_WIDTH)) > _ONE_LINE_WIDTH
+    parts = [*code.parts(value)] if is_long and len(indent) < _INDENT_MAX else []
     yield f"{indent}{name}: {code.type_of(value) if parts else code.text(value)}"
     for key, part in parts:
         yield from _pretty_lines(code, key, part, f"{indent}  ")
@@ -136,13 +143,11 @@ def _whatis(session: Session, text: str) -> Output:
 @command("display", "[EXPR]")
 def _display(session: Session, text: str) -> Output:
     """Show an expression after each move."""
-    if (
-        text
-        # This raises if the expression has no value anywhere.
-        and session.trace.evaluate_everywhere(text, session.names)
-        and text not in session.displays
-    ):
-        session.displays.append(text)
+    if text:
+        # This raises if the expression has no value at any statement, so such an expression is not added.
+        session.trace.evaluate_everywhere(text, session.names)
+        if text not in session.displays:
+            session.displays.append(text)
     values = session.evaluate_displays()
     yield from (f"{each}: {values.get(each, 'no value here')}" for each in session.displays)
 
@@ -161,7 +166,11 @@ def _list(session: Session, rest: str) -> Output:
     lines = session.trace.code.lines(stop.file)
     words = rest.replace(",", " ").split()
     bounds = [parse_number(each, "a line") for each in words] or [stop.line]
-    first, last = bounds[:2] if len(bounds) > 1 else (bounds[0] - 5, bounds[0] + 5)
+    if len(bounds) > 1:
+        first, last = bounds[:2]
+    else:
+        (middle,) = bounds
+        first, last = middle - _LINES_AROUND, middle + _LINES_AROUND
     if first > len(lines):
         raise UsageError(f"{stop.file} has {len(lines)} lines")
     for line_number in range(max(1, first), min(len(lines), last) + 1):
@@ -304,13 +313,14 @@ def _timers(session: Session, _: str) -> Output:
         awaited = [*map(session.trace.awaited, replay.waits.values())]
         waits = waits_in_source(awaited, session.trace.code.notation)
         texts = {path: each.text for each in waits for path in each.paths}
-        lines = [
-            f"{output.format_timestamp(due)} ({output.format_elapsed(history, due)}) {verb} {texts[wait.path]}"
-            for wait in replay.waits.values()
-            for field, verb in (("due", "ends"), ("not_before", "retries"))
-            # `DUE_MAX`, the end of the year 9999, means never.
-            if (due := getattr(wait, field, None)) and due < h.DUE_MAX
-        ]
+        lines = []
+        for wait in replay.waits.values():
+            for field, verb in (("due", "ends"), ("not_before", "retries")):
+                due = getattr(wait, field, None)
+                # `DUE_MAX`, the end of the year 9999, means never.
+                if due and due < h.DUE_MAX:
+                    when = f"{output.format_timestamp(due)} ({output.format_elapsed(history, due)})"
+                    lines.append(f"{when} {verb} {texts[wait.path]}")
     yield from sorted([*lines, *_control_lines(session)]) or ["no active timers"]
 
 
@@ -337,7 +347,7 @@ def _retries(session: Session, key: str) -> Output:
             # A held step gets no further attempt until an operator decides.
             case h.AttemptFailed(attempt=attempt, error=failed) if event.held:
                 error, outlook = as_error(failed), "held"
-            case h.AttemptFailed(_, attempt, failed, retry_at):
+            case h.AttemptFailed(_path, attempt, failed, retry_at):
                 error = as_error(failed)
                 outlook = f"retried at {output.format_elapsed(history, retry_at)}"
             case h.ActivityEnded(ok=False, value=value, attempts=attempt):
@@ -370,13 +380,10 @@ def _diff(session: Session, rest: str) -> Output:
         raise UsageError(
             "`diff` needs one or two positions, histories or versions, as in `diff 3 7`"
         )
-    sides = _diff_sides(session, names)
-    lines = [
-        # Drop the two header lines and the `@@` lines.
-        line
-        for line in [*unified_diff(sides[0], sides[1], n=0, lineterm="")][2:]
-        if line[0] != "@"
-    ]
+    old, new = _diff_sides(session, names)
+    # Drop the two header lines and the `@@` lines. Without context (`n=0`), each other line starts with "-" or "+".
+    diff = [*unified_diff(old, new, n=0, lineterm="")]
+    lines = [line for line in diff[2:] if not line.startswith("@")]
     yield from (
         Line(f"{line[0]} {line[1:]}", "error" if line[0] == "-" else "changed") for line in lines
     )
@@ -395,14 +402,15 @@ def _diff_sides(session: Session, names: list[str]) -> list[list[str]]:
             [*map(trace.describe, range(len(trace.events)))]
             for trace in (histories[name].trace for name in names[:2])
         ]
-    if all(re.fullmatch(r"v\d+|.*\.(rwf|py(:[a-zA-Z_]\w*)?)", name) for name in names):
+    if all(_VERSION.fullmatch(name) for name in names):
         codes = [session.trace.code, *(session.sources.code(run.view, name) for name in names)]
         return [code.definition.source.splitlines() for code in codes[-2:]]
     code = session.trace.code
+    stops = [*(resolve_target(session, name) for name in names), session.focus]
     return [
         session.trace.with_scope(
             at,
             lambda scope: [f"{n} = {code.text(v)}" for n, v in code.variables(scope.frame).items()],
         )
-        for at in [*(resolve_target(session, name) for name in names), session.focus][:2]
+        for at in stops[:2]
     ]

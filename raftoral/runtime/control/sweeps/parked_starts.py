@@ -105,9 +105,10 @@ class ParkedStarts:
         loop, index = asyncio.get_running_loop(), self._routing.applied(MANAGEMENT)
         if self._has_news and loop.time() >= self._rests_until:
             self._has_news, self._due_at = False, 0.0
-        if loop.time() < self._due_at and index == self._checked_index:
+        has_changed = index != self._checked_index
+        if loop.time() < self._due_at and not has_changed:
             return
-        if index != self._checked_index:
+        if has_changed:
             # `futile` caches the runs for which step 1 has found no correction. After a deploy, that may be outdated.
             self._calls.futile.clear()
             self._has_parked = True
@@ -116,8 +117,8 @@ class ParkedStarts:
             self._resends_due = 2
         self._due_at, self._checked_index = loop.time() + CHECK_EVERY_S, index
         # Clear the flag once no run is parked, so that later ticks need not look.
-        self._has_parked = self._has_parked and any(map(self._parked, self._led))
-        if self._resends_due or self._has_parked or any(map(self._waiting, self._led)):
+        self._has_parked = self._has_parked and any(map(self._parked_runs, self._led))
+        if self._resends_due or self._has_parked or any(map(self._parked_starts, self._led)):
             self._task = loop.create_task(self._try_all(resends=self._resends_due > 0))
             self._resends_due = max(0, self._resends_due - 1)
 
@@ -127,13 +128,13 @@ class ParkedStarts:
         if self._task is not None:
             self._task.cancel()
 
-    def _waiting(self, group: GroupId) -> list[RunId]:
+    def _parked_starts(self, group: GroupId) -> list[RunId]:
         """Return the parked starts of a group; none if this node no longer leads it."""
         if group not in self._led or not self._routing.is_here(group):
             return []
         return [*runs.parked_start_ids(self._routing.state(group))]
 
-    def _parked(self, group: GroupId) -> list[RunId]:
+    def _parked_runs(self, group: GroupId) -> list[RunId]:
         """Return all parked runs of a group; none if the cluster's format does not allow corrected calls yet."""
         if not (self._routing.is_here(group) and self._routing.supports("corrected_calls")):
             return []
@@ -147,7 +148,7 @@ class ParkedStarts:
         noted, self._noted = self._noted, set()
         for group in sorted(self._led):
             await self._correct_all(group)
-            waiting = self._waiting(group)
+            waiting = self._parked_starts(group)
             for at in range(0, len(waiting), BATCH_MAX):
                 batch = waiting[at : at + BATCH_MAX]
                 await asyncio.gather(*(self._try(group, run_id, noted) for run_id in batch))
@@ -158,7 +159,7 @@ class ParkedStarts:
 
     async def _correct_all(self, group: GroupId) -> None:
         """Do step 1 for a group."""
-        for number, run_id in enumerate(self._parked(group), 1):
+        for number, run_id in enumerate(self._parked_runs(group), 1):
             if number % BATCH_MAX == 0:
                 await asyncio.sleep(0)
             try:
@@ -213,9 +214,11 @@ class ParkedStarts:
         except (InvalidInput, UnknownDefinition) as error:
             start = replace(request, refusal=parked_starts.refusal_of(error))
         # Report a refusal to the parent only once, but always report before the child starts.
-        is_reported = bool(start.refusal) and run.parent in noted
-        if not is_reported and not await self._note(run.parent, start):
-            return None
+        is_reported_refusal = bool(start.refusal) and run.parent in noted
+        if not is_reported_refusal:
+            is_still_called = await self._note(run.parent, start)
+            if not is_still_called:
+                return None
         self._noted.add(run.parent)
         # If the start is still refused for the same reason, there is nothing to store.
         return None if start == request else StartParked(run.generation, start.encode())
