@@ -11,7 +11,10 @@ run's steps are candidates, and ``charge`` is offered. Each placeholder selects 
 
 They come from the `Session`, the debugger's state. ``session.run`` is the open run. ``session.trace`` has its *stops*,
 the points at which the debugger can pause, with the variables at each. ``session.draft`` is the source file being
-edited, and a ``code`` is one workflow in Python or in the `.rwf` language.
+edited, and a ``code`` is one workflow in Python or in the `.rwf` language. A ``wait`` is a step that a run waits for.
+
+Three commands take a call, as in ``signal approve(by="ann")``: `new` starts a run, and `signal` and `update` send it a
+message. Their names and fields are completed too. Finally, `is_complete` tells the prompt whether the input goes on.
 """
 
 from __future__ import annotations
@@ -73,10 +76,11 @@ def suggest(session: Session, text: str) -> list[Suggestion]:
 def _candidates(session: Session, text: str) -> Iterator[tuple[str, str, str]]:
     """Yield (typed prefix, candidate, description) for the input. The caller filters by prefix."""
     first, space, rest = text.partition(" ")
-    # The first word may be an abbreviation. Unless a space follows it and it selects exactly one command, treat the
-    # input as an expression.
+    # `usage` says what may follow, as in `[KEY]`. The first word may abbreviate a command. If it is still being typed,
+    # or does not select exactly one command, the input may be a bare expression such as `order.total`.
     matches = find_commands(first) if space else []
     usage = matches[0].usage if len(matches) == 1 else "EXPR"
+    # Offer the commands' names for the first word, and for the argument of `help`, whose usage has COMMAND.
     if not space or "COMMAND" in usage:
         yield from ((rest if space else first, name, each.help) for name, each in COMMANDS.items())
     if first in ("new", "signal", "update") and space:
@@ -98,6 +102,7 @@ def _argument_candidates(session: Session, text: str, usage: str) -> Iterator[tu
             return
     # The optional file of a breakpoint's `[FILE:]LINE` is not completed.
     if "FILE" in usage.replace("[FILE:]", ""):
+        # For `runs/ord`, list the folder `runs/`. Without a slash, that is the current directory.
         folder = prefix[: prefix.rfind("/") + 1]
         yield from (
             (prefix, folder + each.name + ("/" if each.is_dir() else ""), "")
@@ -113,11 +118,15 @@ def _argument_words(session: Session, first: str, rest: str, usage: str) -> list
     if " " not in rest and re.search("KEY|ACTIVITY", usage):
         trace, steps = session.trace, [*pending_steps(session.run.root)]
         pending = [*(each.wait.path for each in steps), *(each.name for each in steps)]
+        # Best first: the pending steps, the steps and activities in the history, the keywords, and then whatever the
+        # code can call.
         words = [*pending, *known_locations(trace), *words, *trace.code.callables()]
+    # A mark is written with a leading apostrophe, as in `goto 'before`.
     if "MARK" in usage:
         words += [f"'{name}" for name in session.run.marks]
     if "BRANCH" in usage:
         words += [session.trace.stops[at].frame.name for at in session.frames()]
+    # These commands take the name of a history: the recorded one, or a copy that the user has edited (a fork).
     if first in ("fork", "diff"):
         words += [each.name for each in session.run.histories]
     return words
@@ -131,8 +140,9 @@ def _call_candidates(session: Session, command: str, rest: str) -> Iterator[tupl
             callee.definition.name: (callee, callee.inputs()) for callee in session.draft.codes
         }
     else:
-        # Offer the messages that the run or its children wait for, and those that this trace has waited for earlier.
-        # Each item of `waits` is (trace, wait).
+        # Offer the messages that the run or its children wait for, and those that the selected history has ever waited
+        # for. Each wait is paired with its trace, since a child has other code. `trace.steps` has (stop, wait) for each
+        # step.
         kind = SignalWait if command == "signal" else UpdateWait
         waits = [(step.history.trace, step.wait) for step in pending_steps(session.run.root)]
         waits += [(session.trace, wait) for _, wait in session.trace.steps.values()]
@@ -144,8 +154,9 @@ def _call_candidates(session: Session, command: str, rest: str) -> Iterator[tupl
     name, bracket, arguments = rest.partition("(")
     if not bracket:
         for callee, (code, fields) in calls.items():
-            # Complete up to the first field, as in `approve(by=`. A field with an empty name stands for a single value,
-            # and gives `approve(`. Without any fields, the completion is `approve()`.
+            # Complete up to the first field, as in `approve(by=`; the separator is `: ` in `.rwf`. A field with an
+            # empty name stands for a single value, and gives `approve(`. Without any fields, the completion is
+            # `approve()`.
             first_field = next(iter(fields), None)
             if first_field is None:
                 tail = ")"
@@ -156,6 +167,7 @@ def _call_candidates(session: Session, command: str, rest: str) -> Iterator[tupl
         prefix = typing[1]
         code, fields = calls[name]
         for key, kind_text in fields.items():
+            # Offer the named fields that the user has not given yet.
             if key and not re.search(rf"\b{key}\s*[:=]", arguments):
                 yield prefix, key + code.name_separator, kind_text
 
@@ -166,10 +178,13 @@ def _expression_candidates(session: Session, text: str) -> Iterator[tuple[str, s
     prefix = _OUTSIDE_OPERAND.split(text)[-1]
     code = session.code
     yield from ((prefix, name, "kept by `let`") for name in session.names)
+    # No run is open, so there are no variables, only the names that the code defines.
     if session.opened is None:
         yield from ((prefix, name, "") for name in code.names())
         return
     trace = session.trace
+    # After `status == `, offer each text that `status` has at some stop. Where it is undefined, it counts as "...", and
+    # so is left out below.
     if compared := _COMPARED_NAME.search(text.removesuffix(prefix)):
         variable = compared[1]
         values = dict.fromkeys(stop.variables.get(variable, "...") for stop in trace.stops)
@@ -183,6 +198,8 @@ def _expression_candidates(session: Session, text: str) -> Iterator[tuple[str, s
         (prefix, name, value) for name, value in trace.stops[session.focus].variables.items()
     )
     yield from ((prefix, name, "") for name in code.names())
+    # For `order.it`, offer the fields of `order`. A stop has only the texts of variables, so `with_scope` replays the
+    # run to get the object.
     if owner := prefix.rpartition(".")[0]:
         yield from session.with_scope(
             lambda scope: [
@@ -198,7 +215,8 @@ def is_complete(text: str) -> bool:
     # Brackets in strings and comments do not count.
     code = _STRING_OR_COMMENT.sub("", text)
     if text.startswith("/"):
-        return True  # A search.
+        # `/TEXT` is a search, whose brackets need not match.
+        return True
     opened, closed = sum(map(code.count, "([{")), sum(map(code.count, ")]}"))
     # An empty line ends the input even if a bracket is open.
     return closed >= opened or text.endswith("\n")

@@ -58,7 +58,10 @@ T = TypeVar("T")
 STOPS_MAX: Final = 500_000
 """Maximum number of stops in a trace, in case the code loops forever."""
 PURE_STOPS_MAX: Final = 100_000
-"""After this many statements in the pure functions of a `.rwf` file, further calls of them are stepped over."""
+"""After this many statements in *pure* functions, further calls of them are stepped over.
+
+Those are the helper functions in `.rwf`, Raftoral's own workflow language. They only compute, and take no steps.
+"""
 # Stands for the last value of a variable that has not been formatted yet.
 _UNSEEN: Final = object()
 
@@ -138,8 +141,8 @@ class Trace:
         """Lines that explain why the replay stopped before the end of the history."""
         with closing(_Recorder(self)) as recorder:
             self._record(recorder)
-            # After a bug, a node may withhold the clean-up code, such as a `finally` block. Leave out the steps that it
-            # has not started for that reason.
+            # Suppose that a bug propagates through a `finally` block that calls an activity. The replay reaches that
+            # step, but a node may withhold it, and so never starts it. Leave such steps out.
             self.waits = {p: w for p, w in recorder.waits.items() if not recorder.is_withheld(w)}
             """The steps that are pending at the end."""
             # The messages of the bugs that park the run at the end.
@@ -162,7 +165,8 @@ class Trace:
                         self.child_stops[event.path] = self.event_stops[-1]
                         self.child_calls[self.stops[-1].statement] = event.path
                     recorder.feed(data)
-                # The code may go on beyond the last event: a bug may follow a checkpoint that was never recorded.
+                # In lockstep, the code has paused at the first event that the history lacks. Let it run on as it has on
+                # the node, where it may have hit a bug before that event was recorded.
                 recorder.run_ahead()
         except NonDeterminismError as error:
             self.diverges = True
@@ -172,6 +176,7 @@ class Trace:
             self.problem = [
                 f"the debugger stopped after {STOPS_MAX:,} statements; the code may have an infinite loop"
             ]
+        # Put the end stop at the first pending step, or else in the main branch.
         recorder.add_marker("end", next(iter(recorder.waits), ""))
 
     def describe(self, position: int) -> str:
@@ -186,7 +191,9 @@ class Trace:
         A *held* step has failed, and waits for an operator's decision.
         """
         held = {path for path, wait in self.waits.items() if getattr(wait, "is_held", False)}
+        # Events that the replay has not reached have no stop, so `zip` leaves them out.
         events = [*zip(self.event_stops, self.events, strict=False)]
+        # For each held step, the stop of its last failed attempt.
         holds = {e.path: at for at, e in events if isinstance(e, AttemptFailed) and e.path in held}
         if holds and not isinstance(self.events[-1], RunEnded):
             # The end stop lies at the first pending step. If that is the held one, prefer the end, since the user's
@@ -203,6 +210,7 @@ class Trace:
 
     def awaited(self, wait: Wait) -> Awaited:
         """Return a step that the run waits for, with the line of its statement."""
+        # `at` is the statement that has requested the step. The line 0 means that it is unknown.
         at, _ = self.steps.get(wait.path, (-1, None))
         return awaited_of(wait, self.stops[at].line if at >= 0 else 0, self.code.notation)
 
@@ -250,11 +258,13 @@ class Trace:
         targets = {at for at in stops if at >= 0}
         if not targets:
             return {}
-        # The events before the first target are replayed without tracing, which is faster.
+        # `first` is the last event before the first target. The events before it are replayed without tracing, which is
+        # faster.
         first = bisect_right(self.event_stops, min(targets)) - 1
         visitor = _Visitor(self, targets, lambda frame: func(Scope(self.code, frame, names)))
         with closing(visitor), suppress(_StopReplay, NonDeterminismError):
             visitor.feed_all(self.history[:first])
+            # Turn the reporting of statements on. The visitor records no frames, so any frame will do.
             visitor.traced_frame = self.stops[0].frame
             with self.code.tracing(visitor):
                 # The loop variable is `visitor.at`, so the visitor moves to each event's stop before it gets the event.
@@ -269,7 +279,9 @@ class Trace:
         self, at: int, func: Callable[[Scope], T], names: Mapping[str, Typed] = NO_NAMES
     ) -> T:
         """Call a function with the scope at one stop, and return its result."""
-        statement = max(1, self.stops[at].statement)  # Before the start, use the first statement.
+        # A stop's `statement` is -1 if none has run yet. Then use the first statement, which follows the stop of the
+        # first event and so has the index 1.
+        statement = max(1, self.stops[at].statement)
         # Wrap the result in a tuple, because the result may itself be an error.
         visited = self.visit([statement], lambda scope: (func(scope),), names)
         result = visited.get(statement, UsageError("no statement has run at this position"))
@@ -282,6 +294,7 @@ class Trace:
         """Format an expression at every statement where it is defined. Raises `UsageError` if there is none."""
         if expression in self._texts:
             cached_names, texts = self._texts[expression]
+            # `let` replaces the mapping instead of changing it, so the same object has the same values.
             if cached_names is names:
                 return texts
         statements = (at for at, stop in enumerate(self.stops) if stop.kind == "statement")
@@ -346,6 +359,8 @@ class _Recorder(Replay):
         if branch.compensation is not None and branch.path in self._trace.steps:
             requested_by, _ = self._trace.steps[branch.path]
             return requested_by
+        # The branch has run no statement yet, so take that of the branch that has started it: the `caller` of a
+        # compensation, or else the one that waits to `join` it.
         outer = branch.caller or (branch.join.parent if branch.join else None)
         return -1 if outer is None else self._current_statement(outer)
 
@@ -359,6 +374,7 @@ class _Recorder(Replay):
         variables = {}
         for name, typed in code.variables(scope).items():
             last_value, text = self._texts.get(name, (_UNSEEN, ""))
+            # Format the value again unless it is the same object as before, and one that cannot have changed.
             if last_value is not typed.value or code.is_mutable(typed.value):
                 new_text = code.text(typed, self._trace.value_width)
                 # Keep the old string if it is equal, so that the stops share it.
@@ -405,6 +421,8 @@ class _Recorder(Replay):
     def add_marker(self, kind: Literal["event", "end"], path: str) -> None:
         """Add an event or end stop, located at the current statement of the branch that owns ``path``."""
         stops, code = self._trace.stops, self._trace.code
+        # `_branch_of` has the branch that has yielded each step. If no statement has run yet (-1), the stop lies at the
+        # workflow's definition. Otherwise it is a copy of that statement's stop, with the same line and variables.
         at = self._current_statement(self._branch_of.get(path, self.root))
         if at < 0:
             stops.append(
@@ -428,11 +446,13 @@ class _Recorder(Replay):
         error: BaseException | None = None
         if isinstance(last, RunEnded) and last.status == "failed":
             _result, error = self._ended_with
+        # A bug that parks the run takes precedence.
         error = next((bug for _message, bug in self.bugs.values()), error)
         at, _ = self._errors.get(id(error), (None, None))
         return at
 
-    # The following methods override hooks of `Replay`, to note what it does.
+    # The following methods override hooks of `Replay`, to note what it does. `_advance` resumes a branch's code with a
+    # step's value or error, `_wait` and `_remove_wait` begin and end a pending step, and `_finish` ends a branch.
     def _advance(self, branch: Branch, error: BaseException | None, value: object) -> None:
         self._branch, self.running = branch, self._thread(branch).frame
         try:
@@ -448,6 +468,7 @@ class _Recorder(Replay):
         super()._wait(branch, wait)
 
     def _remove_wait(self, path: str) -> None:
+        # The number of event stops so far is the position after the event that is being fed.
         self._trace.finished_at[path] = len(self._trace.event_stops)
         super()._remove_wait(path)
 
@@ -481,11 +502,11 @@ class _Visitor(Replay):
         self._targets, self._last_target = targets, max(targets)
 
     def statement(self, frame: Frame, file: str, line: int, scope: Any, column: int = 0) -> None:
-        # Search for the matching stop instead of taking the next one. The body of a cached function may have run only
-        # in the first replay, so its stops must be skipped.
+        # Search for the matching stop instead of taking the next one. Suppose that the code calls a function with
+        # `@cache`. Its body has run in the recorded replay, but does not run in this one, so its stops must be skipped.
         for at in range(self.at + 1, len(self._stops)):
             stop = self._stops[at]
-            # The first replay has no such statement before the next event, so ignore it.
+            # The recorded replay has no such statement before the next event, so ignore it.
             if stop.kind in ("event", "end"):
                 return
             if (stop.kind, stop.line, stop.column, stop.file) == ("statement", line, column, file):
@@ -502,7 +523,8 @@ class _Visitor(Replay):
             raise _StopReplay
 
     def _advance(self, branch: Branch, error: BaseException | None, value: object) -> None:
-        # Mirror the recorder: a compensation's arguments are evaluated outside this method and have no stops.
+        # Like the recorder, report statements only inside this method, so that both see the same ones. The code that
+        # builds a compensation, for example, runs outside it and has no stops.
         self.running = self.traced_frame
         try:
             super()._advance(branch, error, value)

@@ -24,6 +24,9 @@ A repeated event may also come without that time, and is then *undated*. Suppose
 restore from 11:00, and a run subscribes ``since`` 10:00. Nobody can tell whether it should get an undated event. So
 whichever of the two comes second is refused, until the event is published with its time (`date_event`).
 
+``context.supports(feature)`` is false for a log entry from before the cluster had that feature. Such an entry must have
+the effect that it had then, or replicas would differ. A run's *mailbox* stores the messages that it has yet to read.
+
 The functions for events come first, and then those for subscribers.
 """
 
@@ -174,8 +177,7 @@ def add_event(
     txn, hub_id, payload = context.txn, command.run_id, command.payload
     hub, delivered_id = find(txn, hub_id), topic_ids.delivered_id(hub_id, command.signal_id)
     event = _Event(context.now, delivered_id, payload, command.written_at, command.is_resent)
-    # `supports` is false for a log entry from before the cluster had that feature. Such an entry must have the effect
-    # that it had then, or replicas would differ.
+    # The event may be a repetition after a restore, and has come without the time of its first publication.
     if lost is not None and not command.written_at and context.supports("bounded_topics"):
         _check_needs_no_date(context, hub_id, lost)
         event = event._replace(is_undated=True)
@@ -246,14 +248,16 @@ def _forward(
 ) -> None:
     """Post an event to some subscribers. The send queue has its payload under the number ``shared``."""
     sent_at = event.written_at if event.is_resent else 0
-    # With `must_read`, a subscriber reports when it has read an event. Until the hub's code has stated `keep`, it is
-    # unknown whether the topic has that setting, so ask for the report in any case.
+    # With `must_read`, a subscriber sends a *receipt* when it has read an event. The hub learns of that setting, and of
+    # `keep`, from the first step of its code. So while `keep` is 0, ask for a receipt in any case.
     wants_receipt = context.supports("alerts") and (
         receipts.must_read(context.txn, hub_id) or not find(context.txn, hub_id).keep
     )
-    # `published_at` orders the event among the subscriber's other messages. A resent one has `sent_at` instead.
+    # The subscriber gets at most one of two times. An event that was first published before a restore has that time as
+    # `sent_at`. Any other has `published_at`, which orders it among the subscriber's other messages.
     is_ordered = context.supports("ordered_inlets") and not event.is_resent
     published_at = (event.written_at or event.at) if is_ordered else 0
+    # Each command has an empty payload, since the send queue adds the shared copy.
     messages = []
     for run_id, each in receivers:
         command = commands.DeliverEvent(
@@ -276,7 +280,7 @@ def _forward(
             )
         )
     numbers = send_queue.post_all(context, messages)
-    # Update each `Subscriber.last`, for `undelivered`.
+    # Store each `Subscriber` again, with the number of its new message as `last`. `undelivered` looks that message up.
     prefix = _subscriber_key(hub_id, "")
     for (run_id, each), last in zip(receivers, numbers, strict=True):
         record = pack_record([each.token, each.encrypted, last, each.since])
@@ -293,6 +297,8 @@ def _share_kept(context: CommandContext, hub_id: str, number: int, event: _Event
     Subscribers that come together share one copy, for as long as any of their messages is pending.
     """
     txn, key = context.txn, _shared_key(hub_id, number)
+    # `earlier` is the number of the copy that was made for a previous subscriber, or 0. `share_again` returns False if
+    # the send queue has deleted that copy since.
     if (earlier := keyspace.number_of(txn.get(key))) and send_queue.share_again(txn, earlier):
         return earlier
     shared = send_queue.share_payload(txn, event.payload, users=1)
@@ -322,8 +328,9 @@ def set_must_read(txn: Transaction, hub_id: str, *, must_read: bool) -> None:
         receipts.stop(txn, hub_id)
         return
     hub = find(txn, hub_id)
-    # Of the kept events, expect receipts only for those from before the code's first step, which `_forward` has sent
-    # with a request for one. For later ones, no receipt would come.
+    # The setting is being turned on. If this is the code's first step (`keep` is 0), `_forward` has sent all kept
+    # events with a request for a receipt, so expect one for each. Otherwise the topic has been changed later, and no
+    # receipt would come for the events that were sent without that request.
     asked = () if hub.keep else range(hub.first, hub.end)
     receipts.start(txn, hub_id, [_event(txn, hub_id, each).delivered_id for each in asked])
 
@@ -354,8 +361,10 @@ def take_expired_ids(context: CommandContext, hub: Run) -> list[str]:
     time.
     """
     keep, prefix = find(context.txn, hub.id).keep, keyspace.run_prefix(hub.id) + ID_TIMES
+    # An event is deleted an eighth of `keep` late; see `next_expiry`.
     event_lifetime = keep + keep // 8
     until = context.log_time - event_lifetime - hub.retention
+    # The hub's code has not stated `keep` yet, or no id can be that old.
     if not keep or until <= 0:
         return []
     end = prefix + keyspace.u64(until)
@@ -364,6 +373,7 @@ def take_expired_ids(context: CommandContext, hub: Run) -> list[str]:
     expired = [*takewhile(lambda key: key < end, keys)]
     for key in expired:
         context.txn.delete(key)
+    # A key is the prefix, the time and the id, and `end` is as long as the first two.
     return [key[len(end) :].decode() for key in expired]
 
 
@@ -415,8 +425,9 @@ def add_subscriber(
     txn, hub_id, run_id = context.txn, command.run_id, command.subscriber
     hub = find(txn, hub_id)
     if _subscriber(txn, hub_id, run_id) is None:
-        # After a recovery from old disks, a hub may lack its subscribers, so they *renew* their subscriptions. No step
-        # waits for a renewal, so nobody would learn of a refusal.
+        # A *renewal* requests an existing subscription again, since a hub that was recovered from an old disk may have
+        # lost it. No step waits for a renewal, so nobody would learn of a refusal. It is therefore exempt from these
+        # limits, and from the check of dates below.
         if not command.is_renewal:
             _check_room(hub, hub_id, command.since)
         _put(txn, hub_id, hub._replace(subscribers=hub.subscribers + 1))
@@ -471,7 +482,8 @@ def remove_subscriber(txn: Transaction, command: commands.RemoveSubscriber) -> N
     """Delete a subscriber, unless it has subscribed again since."""
     hub_id = command.run_id
     stored = _subscriber(txn, hub_id, command.subscriber)
-    # The token 0 matches any subscription.
+    # A different token means that the request is for an earlier subscription. But a run's own step that unsubscribes
+    # sends the token 0, which matches any.
     if stored is not None and command.token in (0, stored.token):
         txn.delete(_subscriber_key(hub_id, command.subscriber))
         hub = find(txn, hub_id)

@@ -54,7 +54,17 @@ DEFAULT_KINDS: Final = (
     "held", "in_doubt", "failed", "overdue", "parked", "failing", "skipping", "unread", NO_WORKER, DAMAGED
 )  # fmt: skip
 KINDS: Final = (*DEFAULT_KINDS, "cancelling", "delayed", "waits", "paused")
-"""All kinds of causes. `CauseView` describes those other than the two above."""
+"""All kinds of causes. Those that do not explain themselves are:
+
+    in_doubt    a step may have done its work, and needs an operator's verdict
+    overdue     a time limit has cancelled the run
+    parked      the run has stopped, as at a bug in its code
+    failing     a step is at its fifth attempt or later
+    skipping    the run makes its schedule skip start times
+    unread      a topic has dropped an event that no run has received
+    delayed     the run is delayed, and its version is retired
+    waits       the run waits for a signal
+"""
 
 _OF_OWNERS: Final = ("failing", "cancelling", "waits", NO_WORKER)
 """The kinds that only a run's *owner*, the node that executes it, knows. They vanish while it does not respond."""
@@ -135,16 +145,19 @@ class Alerts(BuiltIn):
 
         # The built-in workflow. It handles one report or reminder, and then continues as new, with a fresh history.
         # `last` is the previous report, and `remind_at` the time of the next reminder. `paged` is the number of runs at
-        # the last page, or the lowest number since then; a page is due when that has doubled.
-        # Clusters store the histories of this function, so every later release must replay them.
+        # the last page, or the lowest number since then, and a page is due when that has doubled. So after a page for
+        # 100 runs, the next is for 200; but if they first fall to 10, it is for 20. Clusters store the histories of
+        # this function, so every later release must replay them.
         def alert(
             last: Alert | None = None, paged: int = 0, remind_at: datetime | None = None
         ) -> Flow[None]:
-            # `unattended` says that no person sends this signal, so the wait is not itself listed as needing attention.
-            # `outbox=False` says that it never comes through a table in the application's database, so the timeout need
-            # not wait for that table to be read.
+            # Reports come from `Watch`. So no person is expected to send one (`unattended`), and this wait is not
+            # itself listed as needing attention. Nor does one come through the outbox, a table of messages in the
+            # application's database, so the timeout need not wait for that table to be read.
             wait = ReceiveSignal(REPORT, Alert, unattended=True, outbox=False)
             report: Alert | None
+            # A new run has not paged yet, and so has nothing to remind of. Later, `report` is None if the wait times
+            # out.
             if remind_at is None:
                 report = yield from wait
             else:
@@ -177,6 +190,7 @@ def _page(
     # a replay accepts an `Alert` that differs from the recorded one.
     step = step.best_effort().retry(PAGE_ATTEMPTS, first="1s").allow_changed_arguments()
     try:
+        # The activity has no timeout of its own. Give each attempt one, so that a call that hangs is retried.
         if not page.attempt_timeout:
             step = step.timeout("1m")
         yield from step
@@ -195,6 +209,7 @@ def _checked_page(page: Any) -> Activity[[Alert], Any]:
         raise UsageError(
             f"`Alerts` needs the activity {page.name} with its object, such as `chat.page`"
         )
+    # Check a call with one positional argument and no keywords.
     if why_arguments_mismatch(page.function, 1, ()):
         raise UsageError(
             f"activity {page.name} must take one argument for `Alerts`: write `(alert: Alert)`"
@@ -236,7 +251,7 @@ def _checked_names(workflows: Iterable[object]) -> frozenset[str]:
 
 def _advice(cause: CauseView) -> str:
     """Return the command that tells a woken person what to do."""
-    # These two kinds concern a schedule and a topic, so showing a run would not explain them.
+    # "skipping" concerns a schedule and "unread" a topic, so showing a run would not explain them.
     is_of_run = cause.examples and cause.kind not in ("skipping", "unread")
     command = f"show {shlex.quote(cause.examples[0])}" if is_of_run else "attention"
     return f"see `raftoral {command}`"
@@ -255,7 +270,7 @@ class Watch:
     def __init__(self, alerts: Alerts) -> None:
         self.alerts = alerts
         self.prefix = f"{alerts.name}:"
-        """The start of the ids of the alerts' runs. A whole id is ``PREFIX`` + ``KIND-DIGEST``."""
+        """The start of the ids of the alerts' runs. The kind and the cause's digest follow, as in ``held-3f9a...``."""
         self.selection = Selection(sorted(alerts.kinds), sorted(alerts.workflows or ()))
         self._sent: dict[str, _Sent] = {}
         """The last report to each alert, by its id."""
@@ -268,7 +283,10 @@ class Watch:
         ``view`` has the present causes in `selection`, and ``open_ids`` the ids of the open alerts.
         """
         present = self._alerts_of(view.causes)
+        # Forget the alerts that have closed. If their cause returns, it is then reported as new.
         self._sent = {key: each for key, each in self._sent.items() if key in open_ids}
+        # An open alert whose cause is gone is cleared only after a while (`_patience`). If the cause returns meanwhile,
+        # the alert leaves `_gone_since`, and the wait starts afresh the next time.
         gone = [
             each
             for each in open_ids
@@ -293,6 +311,7 @@ class Watch:
 
     def _is_news(self, alert: Alert, now: int) -> bool:
         """Return whether a cause is new, has grown by a quarter, or has changed and was last reported long ago."""
+        # A new cause counts as one that had 0 runs, and so has grown.
         last = self._sent.get(alert.id, _Sent(runs=0, at=0))
         has_grown = 4 * alert.runs >= 5 * last.runs
         return has_grown or (alert.runs != last.runs and now - last.at >= REFRESH_MS)
@@ -307,6 +326,7 @@ class Watch:
     def _may_be_omitted(self, view: AttentionView, alert_id: str) -> bool:
         """Return whether the view may lack a cause only because it has too many of that kind."""
         kind = self._kind_of(alert_id)
+        # `view.more` says that the list of causes was cut short.
         return view.more and sum(each.kind == kind for each in view.causes) >= CAUSES_MAX
 
     def _patience(self, view: AttentionView, alert_id: str) -> int:
@@ -321,6 +341,7 @@ class Watch:
         merged = dict[str, "CauseView"]()
         for cause in causes:
             if cause.kind in self.alerts.kinds:
+                # What identifies a cause besides its kind. Its message is no part of that.
                 fields = [cause.workflow, cause.version, cause.step, cause.error, cause.in_doubt]
                 key = f"{self.prefix}{cause.kind}-{sha256(pack_record(fields)).hexdigest()[:16]}"
                 first = merged.get(key)

@@ -52,7 +52,8 @@ def sources(
     ``run_filter`` has the request's simple criteria, and ``where`` its filter expression. ``by_parent`` is whether the
     index by parent is complete; a group from an earlier release may still be filling it.
     """
-    # A `Condition` is (field, operator, values). The simple criteria apply to every alternative.
+    # A `Condition` is (field, operator, values), and `a == b` is written as `a in [b]`. The simple criteria apply to
+    # every alternative.
     simple = [
         Condition(field, op, [value])
         for field, op, value in (
@@ -63,7 +64,7 @@ def sources(
         )
         if value is not None
     ]
-    # An ordered set.
+    # The keys are the sources. Two alternatives may need the same one, which is then scanned once.
     chosen: dict[Range | RunId, None] = {}
     for conditions in where.alternatives:
         chosen |= dict.fromkeys(_narrowest(simple + conditions, now, sealer, by_parent))
@@ -77,9 +78,11 @@ def _narrowest(
     conditions: list[Condition], now: int, sealer: Sealer | None, by_parent: bool
 ) -> list[Range] | list[RunId]:
     """Return the narrowest sources that cover the runs that meet all ``conditions``."""
+    # A run that is asked for by its id is read directly, without an index.
     if (ids := _allowed_values(conditions, "id")) is not None:
         return [RunId(each) for each in sorted(ids)]
     start, end = _period(conditions, now)
+    # The conditions on the time contradict each other, so no run can match.
     if start >= end:
         return []
     # A `Range` is a facet with bounds on the start time. None stands for no bound.
@@ -101,8 +104,8 @@ def _period(conditions: list[Condition], now: int) -> tuple[int, int]:
         if field not in ("started", "age") or not values:
             continue
         times = [now - millis_of(each) for each in values] if field == "age" else values
-        # An age runs the other way: `age < 2h` is a lower bound for the start. A strict bound is treated as an
-        # inclusive one, which only adds candidates.
+        # An age runs the other way: at 12:00, `age < 2h` means `started > 10:00`. The operator `in` gives both bounds,
+        # the earliest and the latest of its times. `<` is treated as `<=`, and `>` as `>=`, which only adds candidates.
         later_than, earlier_than = ("<", ">") if field == "age" else (">", "<")
         if op == "in" or op.startswith(later_than):
             start = max(start, min(times))
@@ -119,14 +122,18 @@ def _facets(conditions: list[Condition], sealer: Sealer | None, by_parent: bool)
     if Condition("held", "in", [True]) in conditions:
         return [keyspace.facet("held", "")]
     parents = _allowed_values(conditions, "parent")
-    if by_parent and parents is not None and "" not in parents:  # Top-level runs are not indexed.
+    # `parent == ""` asks for the runs that have no parent, and the index by parent does not list those.
+    if by_parent and parents is not None and "" not in parents:
         return [parent_index.facet(each) for each in sorted(parents)]
     for field, op, values in conditions:
+        # A field such as `labels.region` names a label. A matching run meets every condition, so the first one on a
+        # label is enough.
         if op == "in" and field.startswith(LABEL):
             return [runs.label_facet(field.removeprefix(LABEL), each) for each in values]
     statuses = _possible_statuses(conditions)
     names = _allowed_values(conditions, "workflow")
-    # Usually most stored runs have completed, so that status narrows less than a workflow does.
+    # Prefer the statuses, unless they include "completed" and a workflow is named. Usually most stored runs have
+    # completed, so that status narrows less than a workflow does.
     if statuses is not None and (names is None or runs.COMPLETED not in statuses):
         return [keyspace.facet("status", each) for each in sorted(statuses)]
     if names is not None:
@@ -136,6 +143,7 @@ def _facets(conditions: list[Condition], sealer: Sealer | None, by_parent: bool)
 
 def _fewest_cell_facets(conditions: list[Condition], sealer: Sealer | None) -> list[bytes] | None:
     """Return the facets of the condition on a checkpoint that needs the fewest; None if no index is usable."""
+    # A field such as `cells.total` names a checkpoint. Its index finds only equal values, so only `in` can use it.
     of_cells = [
         _cell_facets(field.removeprefix(CELL), values, sealer)
         for field, op, values in conditions
@@ -149,8 +157,10 @@ def _possible_statuses(conditions: list[Condition]) -> set[Any] | None:
     """Return the statuses that the conditions allow, also by asking for an error or a step; None for any."""
     statuses = _allowed_values(conditions, "status")
     for field, op, values in conditions:
-        # `step == ""` matches runs without a step, so it rules out no status.
+        # `step == "charge"` needs a run that is at a step. But `step == ""` matches the runs without one, so it rules
+        # out no status.
         needs_step = field == "step" and op == "in" and all(values)
+        # A run without an error meets no condition on `error`, whatever the operator.
         needs_error = field == "error"
         if needs_error or needs_step:
             possible = _WITH_ERROR if needs_error else _WITH_STEP
@@ -160,6 +170,7 @@ def _possible_statuses(conditions: list[Condition]) -> set[Any] | None:
 
 def _cell_facets(path: str, values: list[Any], sealer: Sealer | None) -> list[bytes] | None:
     """Return the facets of the runs whose checkpoint equals one of ``values``; None if the index is unusable."""
+    # `path` is the checkpoint's name. Those in `plain_cells` are exempt from encryption.
     is_encrypted = sealer is not None and path not in sealer.plain_cells
     try:
         packed = [
@@ -167,11 +178,12 @@ def _cell_facets(path: str, values: list[Any], sealer: Sealer | None) -> list[by
             for value in values
             for form in _stored_forms(value, is_encrypted=is_encrypted)
         ]
+    # The stored forms of a value cannot be listed or packed, so the index might miss a run.
     except RaftoralError, ArithmeticError:
         return None
     # In an encrypted cluster, look for both the plain forms and their digests (`bare`), since the index may have
-    # either. Runs from before encryption was enabled have plain values. The checkpoints in `plain_cells` are exempt
-    # from encryption, but a value that was set before that exemption is still encrypted.
+    # either. A run from before encryption was enabled has plain values. And a checkpoint that is exempt today may have
+    # been set before its exemption.
     digests = [] if sealer is None else map(sealer.bare, packed)
     return [search.facet(path, data) for data in (*packed, *digests)]
 
@@ -183,12 +195,15 @@ def _stored_forms(value: Any, *, is_encrypted: bool) -> list[Any]:
     cannot be enumerated. ``is_encrypted`` is whether the checkpoint is encrypted.
     """
     match value:
+        # A `bool` is an `int` in Python, but must not get the forms of a number.
         case bool():
             return [value]
         case str() | datetime():
             if (millis := parse_instant(value)) is None:
                 return [value]
-            # A plain time is indexed in whole milliseconds, but a digest covers the microseconds too.
+            # The literal is a time, such as "2025-03-01T10:00:00Z", and may be stored as that text or as an instant. A
+            # plain instant is indexed in whole milliseconds, so one form finds it. But a digest covers the microseconds
+            # too, which would take a thousand forms.
             if is_encrypted:
                 raise InvalidInput("this value is not indexed")
             return [value, instant_of(millis)]

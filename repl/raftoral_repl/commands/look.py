@@ -3,7 +3,8 @@
 A *stop* is a point where the debugger can pause: ``session.at`` indexes the current one, and ``session.focus`` that
 of the selected frame. A *position* is a count of events. A *route* is the sequence of step paths from the top-level
 run to a child run; `NEXT` in a route leads to the run's next history, after a continue-as-new. A *fork* is an in-memory
-copy of a history with a change applied.
+copy of a history with a change applied. A step's *path* is its unique name in the run, and a ``wait`` is a pending
+step.
 
 The commands show values (`vars` to `undisplay`), the location (`list`, `where`, `children`), and the history (`history`
 to `retries`). `diff` comes last. Each gets the text after its name, and yields lines. Its docstring is its help text,
@@ -62,7 +63,7 @@ _INDENT_MAX: Final = 12
 _LINES_AROUND: Final = 5
 _VERSION: Final = re.compile(r"v\d+|.*\.(rwf|py(:[a-zA-Z_]\w*)?)")
 """A version of the code, as in ``v2``, ``order.rwf``, ``order.py`` or ``shop.py:order``."""
-# `NAME = EXPR`.
+# The argument of `let`: `NAME = EXPR`, but not the comparison `NAME == EXPR`.
 LET: Final = re.compile(r"([^\W\d]\w*)\s*=(?!=)\s*(.+)", re.DOTALL)
 
 
@@ -78,6 +79,7 @@ def _print(session: Session, text: str) -> Output:
     """Show the value of an expression, written in the workflow's language."""
     code = session.code
     yield from session.with_scope(
+        # `handle_notes` adds a hint if the workflow's code would need `total.value` where the user has written `total`.
         lambda scope: [code.text(code.evaluate(text, scope)), *handle_notes(text, scope.frame)]
     )
 
@@ -92,6 +94,7 @@ def _let(session: Session, rest: str) -> Output:
         raise UsageError("usage: let NAME = EXPR")
     name, expression = match.groups()
     code = session.code
+    # `let` also works while no run is open.
     variables = session.trace.stops[session.focus].variables if session.opened else {}
     if name in variables or code.defines(name):
         raise UsageError(
@@ -188,6 +191,8 @@ def _where(session: Session, _: str) -> Output:
         marker = ">" if at == session.focus else " "
         yield f"{marker} {count} {output.format_location(stop)}: {output.format_statement(session.trace, stop)}"
     run = session.run
+    # In a child run, go on with the statement that has called it in each ancestor, the nearest first. A `NEXT` in the
+    # route is no call, since it stays within one run.
     for depth, path in reversed([*enumerate(run.route)]):
         if path != NEXT:
             parent = run.root.at(run.route[:depth]).trace
@@ -201,10 +206,12 @@ def _children(session: Session, _: str) -> Output:
     run = session.run
 
     def subtree(route: Route, history: History, label: str, indent: str) -> Output:
+        # For a history that has ended, show the description of its last event, without the name of that event's type.
         state = (
             history.trace.describe(-1).removeprefix("RunEnded ") if history.has_ended else "running"
         )
         yield f"{'>' if route == run.route else ' '} {indent}{label}  {history.trace.code.definition}  {state}"
+        # `child_stops` has, for each child, the stop at the event that has requested it.
         for path, at in history.trace.child_stops.items():
             if path in history.children:
                 yield from subtree((*route, path), history.children[path], path, f"{indent}  ")
@@ -218,9 +225,11 @@ def _children(session: Session, _: str) -> Output:
             # A run is `attached` if it was read from a cluster, which may still have the child's history.
             note = "not fetched" if run.attached else "history unavailable"
             yield f"  {indent}  {path}  {request.name}  {state} ({note})"
+        # The run has continued as new. Its next history is the same run, so it is not indented further.
         if NEXT in history.children:
             yield from subtree((*route, NEXT), history.children[NEXT], label, indent)
 
+    # A *local* run was started in the debugger, and is shown by its history's name.
     return subtree((), run.root, run.root.name if run.root.is_local else run.view.run_id, indent="")
 
 
@@ -233,6 +242,7 @@ def _history(session: Session, rest: str) -> Output:
         chosen = chosen[max(0, here - CONTEXT) : here + CONTEXT]
     elif rest[0] == "/":
         chosen = [at for at in chosen if rest[1:].lower() in trace.describe(at).lower()]
+    # `rest` names a step, an activity or a kind of event. Keep the positions of the events that match it.
     elif rest != "all":
         chosen = [
             trace.stops[at].position
@@ -263,12 +273,14 @@ def _timeline(session: Session, _: str) -> Output:
     """Draw the start and duration of the steps around the current one."""
     history = session.run.current
     spans = history.spans()
-    # How many steps were requested before the current stop.
+    # `spans` has (start time, end time) by path, in the order of the requests. Count the steps that were requested
+    # before the current stop, to find the middle of the part to show.
     started = sum(at < session.at for at, _ in history.trace.steps.values())
     shown = [*spans.items()][max(0, started - CONTEXT) : started + CONTEXT]
     start = min((start_time for _, (start_time, _) in shown), default=0)
     total = max(1, max((end_time for _, (_, end_time) in shown), default=0) - start)
     for path, (start_time, end_time) in shown:
+        # Scale both times to columns of the bar. Even a step that takes no time gets one "#".
         left, right = (
             min(BAR_WIDTH - 1, (each - start) * BAR_WIDTH // total)
             for each in (start_time, end_time)
@@ -291,16 +303,19 @@ def _mailbox(session: Session, _: str) -> Output:
     An export or an ended run has only those that the code receives later.
     """
     history = session.run.current
+    # At the current stop, the messages that later events record have not been received yet.
     lines = [
         f"received later: {output.format_event(history, at).strip()}"
         for at, event in enumerate(history.trace.events)
         if at >= session.stop.position and isinstance(event, h.MailReceived)
     ]
+    # The messages that no event records. Each starts with its role ("signal" or "update"), its name and its payload.
     label = "never received" if history.newest.has_ended else "unread"
     lines += [
         f"{label}: {name} {history.trace.code.notation.value(payload, role, name)}"
         for role, name, payload, *_ in history.newest.messages
     ]
+    # Add any notes on why a node may act differently from what is shown here.
     yield from output.describe_unknown(session)
     yield from lines or ["the code receives no more signals or updates in this history"]
 
@@ -310,6 +325,8 @@ def _timers(session: Session, _: str) -> Output:
     """List the active timers, deadlines and retry delays, and the run's pause, delay and time limit."""
     history = session.run.current
     with closing(session.trace.replay(session.stop.position)) as replay:
+        # Describe each pending step as the source has it. Several waits may share one text, such as a step and the
+        # timer that races against it.
         awaited = [*map(session.trace.awaited, replay.waits.values())]
         waits = waits_in_source(awaited, session.trace.code.notation)
         texts = {path: each.text for each in waits for path in each.paths}
@@ -326,11 +343,14 @@ def _timers(session: Session, _: str) -> Output:
 
 def _control_lines(session: Session) -> Iterator[str]:
     """Yield the run's pause, delay and time limit at the current position. A temporary fork computes them."""
+    # A fork that is cut off here, and changes nothing, has the run's state at this position. It needs at least the
+    # first event, which starts the run.
     history, cut = session.run.current, max(1, session.stop.position)
     with closing(ForkBuilder(history, cut, **session.lookups)) as builder:
         controls, due = builder.run.controls, builder.run.cancels_at()
     yield from output.describe_pause(history, controls)
     limit = f"the time limit of {format_span(span_of(history.alarms.cancel_after))}"
+    # `due` is when the time limit cancels the run, or None if no limit applies.
     if due == NEVER:
         yield f"{limit} is suspended while the run waits for an operator"
     elif due:
@@ -342,6 +362,7 @@ def _retries(session: Session, key: str) -> Output:
     """List the failed attempts, each with its time, its error, and the line of the activity that raised it."""
     history, trace, count = session.run.current, session.trace, 0
     for stop in stops_at(trace, key) if key else trace.event_stops:
+        # `key` may also select a statement after the last event, whose position has no event. So stay within the list.
         index = min(trace.stops[stop].position, len(trace.events) - 1)
         match event := trace.events[index]:
             # A held step gets no further attempt until an operator decides.
@@ -374,6 +395,7 @@ def _diff(session: Session, rest: str) -> Output:
     with its parent.
     """
     run, names = session.run, rest.split()
+    # `parent` is the history from which a fork was made.
     if not names and run.root.parent is not None:
         names = [run.root.parent.name]
     if not 1 <= len(names) <= 2:
@@ -403,9 +425,11 @@ def _diff_sides(session: Session, names: list[str]) -> list[list[str]]:
             for trace in (histories[name].trace for name in names[:2])
         ]
     if all(_VERSION.fullmatch(name) for name in names):
+        # With one name, the current code is the first side. With two, it drops out.
         codes = [session.trace.code, *(session.sources.code(run.view, name) for name in names)]
         return [code.definition.source.splitlines() for code in codes[-2:]]
     code = session.trace.code
+    # Otherwise the names are positions. With one name, the selected frame's stop is the second side.
     stops = [*(resolve_target(session, name) for name in names), session.focus]
     return [
         session.trace.with_scope(

@@ -5,8 +5,8 @@ child exists as a *parked start*: a blocked run that has no code, and that no no
 (`raftoral.machines.starts.parked_starts`). The deploy changes only group 0, the Raft group that stores the versions, so
 nothing in the child's own group would wake the child.
 
-That group's leader therefore makes a *pass* after each change of group 0, and regularly while parked runs exist. A pass
-has three steps:
+The leader of the child's group therefore makes a *pass* after each change of group 0, and regularly while there are
+*parked* runs: parked starts, and other runs that are blocked, as by a bug. A pass has three steps:
 
 1. Correct calls. The deploy may have mended the parent instead, which called `invoce` by mistake and now calls
    `invoice`. The recorded call is then replaced by the new one (`raftoral.runtime.control.sweeps.refused_calls`).
@@ -49,7 +49,7 @@ CHECK_EVERY_S: Final = 5.0
 """A deploy causes a pass at once. This interval covers the rest, such as a node that restarts with other code."""
 
 PAUSE_FACTOR: Final = 20
-"""The interval is at least this multiple of the last pass's duration."""
+"""After a pass of 1 s, the next regular one waits at least 20 s. That bounds the share of time spent on them."""
 
 BATCH_MAX: Final = 32
 """How many starts are tried at once."""
@@ -72,6 +72,7 @@ class ParkedStarts:
         self._routing = routing
         self._starts = starts
         self._led: set[GroupId] = set()
+        # When the next regular pass is due, on the loop's clock; 0 for at once.
         self._due_at = 0.0
         self._rests_until = 0.0
         """The end of the pause after the last pass (see `PAUSE_FACTOR`). `on_parked` does not shorten that pause."""
@@ -85,6 +86,7 @@ class ParkedStarts:
         """Start or stop trying a group's starts when its leadership changes."""
         if is_leader:
             self._led.add(group)
+            # The group may already have parked runs, so look at the next tick.
             self._due_at, self._has_parked = 0.0, True
         else:
             self._led.discard(group)
@@ -102,7 +104,9 @@ class ParkedStarts:
             # If step 3 resent a message now, the node could not validate it against that code, and would deliver a
             # message that the target does not accept.
             return
+        # `MANAGEMENT` is group 0. Any entry that it applies may be a deploy.
         loop, index = asyncio.get_running_loop(), self._routing.applied(MANAGEMENT)
+        # Bring the pass forward for `on_parked`, but not into the pause. A change of group 0 waits for neither.
         if self._has_news and loop.time() >= self._rests_until:
             self._has_news, self._due_at = False, 0.0
         has_changed = index != self._checked_index
@@ -118,6 +122,7 @@ class ParkedStarts:
         self._due_at, self._checked_index = loop.time() + CHECK_EVERY_S, index
         # Clear the flag once no run is parked, so that later ticks need not look.
         self._has_parked = self._has_parked and any(map(self._parked_runs, self._led))
+        # Make a pass if step 3, step 1 or step 2, in that order, may have work.
         if self._resends_due or self._has_parked or any(map(self._parked_starts, self._led)):
             self._task = loop.create_task(self._try_all(resends=self._resends_due > 0))
             self._resends_due = max(0, self._resends_due - 1)
@@ -135,7 +140,7 @@ class ParkedStarts:
         return [*runs.parked_start_ids(self._routing.state(group))]
 
     def _parked_runs(self, group: GroupId) -> list[RunId]:
-        """Return all parked runs of a group; none if the cluster's format does not allow corrected calls yet."""
+        """Return the parked runs of a group, for step 1; none until the cluster has been upgraded to support that."""
         if not (self._routing.is_here(group) and self._routing.supports("corrected_calls")):
             return []
         return [*runs.parked_ids(self._routing.state(group))]
@@ -159,13 +164,16 @@ class ParkedStarts:
 
     async def _correct_all(self, group: GroupId) -> None:
         """Do step 1 for a group."""
+        # `correct` often returns without waiting for anything, so let the event loop run after each batch.
         for number, run_id in enumerate(self._parked_runs(group), 1):
             if number % BATCH_MAX == 0:
                 await asyncio.sleep(0)
             try:
+                # This raises if the node has lost its replica of the group during an `await`.
                 self._routing.check_here([group])
                 await self._calls.correct(group, run_id)
-            except Exception as error:  # It runs the application's code. The next pass tries again.
+            # `correct` replays the application's code, which may raise anything. The next pass tries again.
+            except Exception as error:
                 log.debug("cannot correct the calls of run %s: %s", run_id, type(error).__name__)
 
     async def _resend_all(self, group: GroupId) -> None:
@@ -188,7 +196,8 @@ class ParkedStarts:
             if command := await self._command(group, run_id, noted):
                 await self._routing.propose(group, command.encode())
         except RaftoralError as error:
-            log.debug("cannot try the start of run %s: %s", run_id, error)  # The next pass does.
+            # The next pass tries again.
+            log.debug("cannot try the start of run %s: %s", run_id, error)
 
     async def _command(
         self, group: GroupId, run_id: RunId, noted: set[bytes]
@@ -199,7 +208,9 @@ class ParkedStarts:
         # The run may have started or ended since it was listed. A paused one waits for its resume.
         if run is None or not (run.live and run.unstarted) or run.paused is not None:
             return None
-        # The start as it was refused, and the event that has its input.
+        # `request` is the start command as it was refused. Build it again from the input in the first event, against
+        # the versions that are deployed now. If none accepts it, keep the request, with the present reason as its
+        # `refusal`.
         request, first = start_requests.get(state, run_id), decode(runs.event(state, run, 0))
         assert isinstance(first, RunStarted), "every history starts with RunStarted"
         try:
@@ -213,20 +224,23 @@ class ParkedStarts:
             )
         except (InvalidInput, UnknownDefinition) as error:
             start = replace(request, refusal=parked_starts.refusal_of(error))
-        # Report a refusal to the parent only once, but always report before the child starts.
+        # Do not report the same child's refusal in every pass. But always report before the child starts, since the
+        # parent may have replaced this call (step 1), and then the child must not start.
         is_reported_refusal = bool(start.refusal) and run.parent in noted
         if not is_reported_refusal:
             is_still_called = await self._note(run.parent, start)
             if not is_still_called:
                 return None
         self._noted.add(run.parent)
-        # If the start is still refused for the same reason, there is nothing to store.
+        # If the start is still refused for the same reason, there is nothing to store. `generation` numbers the
+        # histories under the run's id, so the command is ignored if another one has replaced this one meanwhile.
         return None if start == request else StartParked(run.generation, start.encode())
 
     async def _note(self, packed_parent: bytes, start: StartRun) -> bool:
         """Report to a parent whether its child starts. Return False if the parent has corrected the call meanwhile."""
         parent = parent_of(packed_parent)
-        # A scheduled run's parent is its schedule, which has no step's path, and no call to correct.
+        # Only a workflow's call can be corrected, and only once the cluster supports that. A scheduled run can be a
+        # parked start too, but its parent is its schedule, which has no step and so an empty `path`.
         if parent is None or not parent.path or not self._routing.supports("corrected_calls"):
             return True
         note = NoteChildStart(packed_parent, bool(start.refusal)).encode()
@@ -244,7 +258,8 @@ def _awaits_deploy(state: Reader, run_id: RunId) -> bool:
     # The run is parked for another reason than the version of a message's target.
     if park_kinds.of_fault(run) is not park_kinds.Kind.TARGET_VERSION:
         return False
-    # An ask is a step that sends a message to another run.
+    # An *ask* is a step that sends a message to another run, and its `value` is the reply.
     refused = (ask for ask in asks.open_asks(state, run_id).values() if ask.refusal)
-    # `FITS_LATER` means that the target must be migrated, which no deploy does.
+    # The reply `FITS_LATER` means that only a later version than the target's accepts the message. The target must then
+    # be migrated to that version, which no deploy does.
     return any(ask.value != asks.FITS_LATER for ask in refused)
