@@ -129,7 +129,8 @@ class BugTracker:
         unwinding = self._unwindings.get(branch)
         if unwinding is None or unwinding.withheld_from:
             return False
-        return unwinding.error is self.bugs[branch][1]
+        _, error = self.bugs[branch]
+        return unwinding.error is error
 
     def _suspend_on_bug(self, branch: Branch, error: BaseException) -> None:
         """Suspend a branch at a bug in its code. Only a cancellation can resume it."""
@@ -154,16 +155,20 @@ class BugTracker:
         # The slip has left the generator, or has reached a saga: a block that undoes its steps if it fails, and that
         # yields `Broken` at a bug.
         if outcome is slip or (isinstance(outcome, Broken) and outcome.error is slip):
-            is_bug = self.is_bug(slip)
+            stops_anyway = self.is_bug(slip)
+        # A generator has a frame until it ends. This one may have yielded in a `finally` that the slip passes through.
+        elif getattr(branch.generator, "gi_frame", None) is not None:
+            error, escapes = bug_in_flight(branch.generator, self.is_bug)
+            stops_anyway = (error, escapes) == (slip, True)
         else:
-            is_suspended = getattr(branch.generator, "gi_frame", None) is not None
-            # The code may be in a `finally` through which the slip passes. `bug_in_flight` returns the propagating bug,
-            # and whether it will get past every handler.
-            is_bug = is_suspended and bug_in_flight(branch.generator, self.is_bug) == (slip, True)
-        if not is_bug:
-            branch.blocked = Broken(slip)
-            self.bugs[branch] = self.body.bug(slip, branch.generator) or str(slip), slip
-        return not is_bug
+            # The generator has ended in another way, so it has caught the slip.
+            stops_anyway = False
+        if stops_anyway:
+            return False
+        branch.blocked = Broken(slip)
+        description = self.body.bug(slip, branch.generator) or str(slip)
+        self.bugs[branch] = description, slip
+        return True
 
     def _report_bug(self, branch: Branch, error: BaseException) -> None:
         """Add a branch to `bugs`, with a description that says whether the bug's clean-up has run."""
@@ -190,12 +195,12 @@ class BugTracker:
             error, escapes = branch.scopes.bug_in_flight
         # The number that the next yielded event will get.
         withheld_from = self._pending.sequence + 1
-        if (known := self._unwindings.get(branch)) is not None:
+        if (earlier := self._unwindings.get(branch)) is not None:
             if not escapes:
                 # The clean-up itself has replaced the exception, so the bug no longer stops the branch.
                 self._release_cleanup(branch)
             # The branch is still in the clean-up that is already noted.
-            if is_unwinding and (known.error is error or not escapes):
+            if is_unwinding and (earlier.error is error or not escapes):
                 return
             # If the clean-up has a bug of its own, its earlier events stay withheld.
             withheld_from = self._unwindings.pop(branch).withheld_from or withheld_from

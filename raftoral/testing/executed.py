@@ -92,23 +92,26 @@ class ExecutedCode:
         # It was reached through a test's fake or a library's hook. The workflow may still call it directly.
         if any(_is_fake(each.f_code, workflow, home) for each in stack) or _is_hook(stack, home):
             return False
-        for each in found:
-            at = slips.Location(code.co_filename, module.source.place(each.span.start)[0])
+        callers = stack[1:]
+        for diagnostic in found:
+            line, _column = module.source.place(diagnostic.span.start)
+            at = slips.Location(code.co_filename, line)
+            rule = diagnostic.code
             # A comment such as `# raftoral: allow RPY10 because ...` allows the finding. It may be on this line, or at
             # one of the calls that lead here.
-            is_allowed = slips.is_allowed(at, each.code) or is_allowed_in(stack[1:], each.code)
-            # `DIRECT_CALL` means that workflow code calls an activity as a plain function. The activity reports that
-            # itself when it is called.
-            if is_allowed or each.code == DIRECT_CALL or (at, each.code) in self._reported:
+            is_allowed = slips.is_allowed(at, rule) or is_allowed_in(callers, rule)
+            # The rule `DIRECT_CALL` forbids calling an activity as a plain function. The activity reports that itself
+            # when it is called.
+            if is_allowed or rule == DIRECT_CALL or (at, rule) in self._reported:
                 continue
-            self._reported.add((at, each.code))
-            finding = "; ".join((f"{each.message} ({each.code})", *each.help[:1]))
-            message = (
-                f"it calls `{code.co_qualname}`, where {finding}. {slips.how_to_allow(each.code)}"
-            )
+            self._reported.add((at, rule))
+            first_hint = diagnostic.help[:1]
+            finding = "; ".join((f"{diagnostic.message} ({rule})", *first_hint))
+            message = f"it calls `{code.co_qualname}`, where {finding}. {slips.how_to_allow(rule)}"
             slips.warn(message, at, workflow=workflow.name)
-        # A comment in a caller allows a finding only for calls from there, so keep watching.
-        return not any(is_allowed_in(stack[1:], each.code) for each in found)
+        # A comment in a caller allows a finding only for calls from there. Another caller may lack such a comment, so
+        # the function must then be checked again at its next call.
+        return not any(is_allowed_in(callers, each.code) for each in found)
 
 
 class WatchedReplay(Replay):
@@ -131,11 +134,12 @@ def _is_fake(code: CodeType, workflow: Workflow[Any, Any], home: Path) -> bool:
     """Return whether code belongs to the tests. A test's file or folder may define the workflow too."""
     file = Path(code.co_filename)
     if file == home:
-        # In the workflow's own file, only a function inside a test function is a fake. It is not if the workflow is
-        # defined in that test too.
-        scope, is_local, _ = code.co_qualname.partition(".<locals>.")
-        is_in_test = bool(is_local) and scope.lower().startswith("test") and slips.is_test(file)
-        return is_in_test and not workflow.function.__qualname__.startswith(scope)
+        # A function `fake_clock` inside `test_refund` has the qualified name "test_refund.<locals>.fake_clock". In the
+        # workflow's own file, only such a function is a fake.
+        outer, separator, _ = code.co_qualname.partition(".<locals>.")
+        is_in_test = bool(separator) and outer.lower().startswith("test") and slips.is_test(file)
+        # If `test_refund` defines the workflow too, its other functions may be the workflow's own helpers.
+        return is_in_test and not workflow.function.__qualname__.startswith(outer)
     # A folder `tests` counts only if the workflow's file is not in it too.
     folders = {each.name for each in file.parents if each not in home.parents}
     return slips.is_test(file) or not folders.isdisjoint({"test", "tests"})

@@ -85,6 +85,17 @@ CLUSTER: Final = b"C"
 ABSENT: Final = b"S"
 FORMAT: Final = b"f"
 REPLICAS: Final = b"R"
+CODEC: Final = b"K"
+_NODES: Final = b"n/"
+_LEAVING: Final = b"q/"
+_DEPARTED: Final = b"x/"
+_JOINS: Final = b"j/"
+_VOTERS: Final = b"g/"
+_LEARNERS: Final = b"l/"
+_FORMER_SEATS: Final = b"w/"
+_REPORTED: Final = b"a/"
+_MOVED_OUT: Final = b"o/"
+_INCOMING: Final = b"i/"
 Result: TypeAlias = "list[Any]"
 
 
@@ -160,9 +171,6 @@ def group_counts(reader: Reader) -> tuple[int, ...]:
     return (founding_groups, *added_groups.read(reader).counts)
 
 
-CODEC: Final = b"K"
-
-
 def codec_mark(reader: Reader) -> bytes:
     """Return the fingerprint of the cluster's encryption keys; empty if the cluster does not encrypt."""
     return reader.get(CODEC) or b""
@@ -192,17 +200,22 @@ def refill_size(reader: Reader, group: GroupId) -> int:
 
 def incoming_node(reader: Reader, group: GroupId) -> NodeId:
     """Return the voter or seat that a group is growing by, until it has caught up; `NO_NODE` if there is none."""
-    return next(iter(members_of(reader, b"i/", group)), NO_NODE)
+    return next(iter(members_of(reader, _INCOMING, group)), NO_NODE)
 
 
 def nodes(reader: Reader) -> Iterator[Node]:
     """Yield all nodes, including leaving ones, ordered by id."""
-    return map(_node_of, reader.scan(b"n/"))
+    return map(_node_of, reader.scan(_NODES))
+
+
+def _id_in(key: bytes) -> int:
+    """Return the id of the node or group in a key such as ``n/<id>``."""
+    return int.from_bytes(key[2:], "big")
 
 
 def _node_of(pair: tuple[bytes, bytes]) -> Node:
     key, record = pair
-    return Node(NodeId(int.from_bytes(key[2:], "big")), *unpack_record(record))
+    return Node(NodeId(_id_in(key)), *unpack_record(record))
 
 
 def node(reader: Reader, node_id: NodeId) -> Node | None:
@@ -212,40 +225,40 @@ def node(reader: Reader, node_id: NodeId) -> Node | None:
 
 def leaving_nodes(reader: Reader) -> list[NodeId]:
     """Return the nodes whose removal has started but not finished."""
-    return node_ids(reader, b"q/")
+    return node_ids(reader, _LEAVING)
 
 
 def leave_grace(reader: Reader, node_id: NodeId) -> Millis | None:
     """Return the grace period for a leaving node's attempts; None if its removal did not specify one."""
-    data = reader.get(b"q/" + node_id.to_bytes(4, "big"))
+    data = reader.get(_LEAVING + node_id.to_bytes(4, "big"))
     return Millis(unpack_record(data)[0]) if data else None
 
 
 def node_ids(reader: Reader, prefix: bytes) -> list[NodeId]:
     """Return the ids of the nodes that have a key under a prefix, such as ``n/``."""
-    return [NodeId(int.from_bytes(key[2:], "big")) for key, _ in reader.scan(prefix)]
+    return [NodeId(_id_in(key)) for key, _ in reader.scan(prefix)]
 
 
 def staying_nodes(reader: Reader) -> list[NodeId]:
     """Return the nodes that are not leaving, ordered by id."""
     leaving_ids = leaving_nodes(reader)
-    return [each for each in node_ids(reader, b"n/") if each not in leaving_ids]
+    return [each for each in node_ids(reader, _NODES) if each not in leaving_ids]
 
 
 def departed_nodes(reader: Reader) -> dict[NodeId, Node]:
     """Return the last records of the nodes that have left."""
-    return {each.id: each for each in map(_node_of, reader.scan(b"x/"))}
+    return {each.id: each for each in map(_node_of, reader.scan(_DEPARTED))}
 
 
 def is_gone(reader: Reader, node_id: NodeId) -> bool:
     """Return whether the node was in the cluster and has left."""
-    return reader.get(b"x/" + node_id.to_bytes(4, "big")) is not None
+    return reader.get(_DEPARTED + node_id.to_bytes(4, "big")) is not None
 
 
 def has_had_one_node(reader: Reader) -> bool:
     """Return whether no node has joined the first one since the cluster was bootstrapped, restored or recovered."""
     # Each join leaves a key, even if its node has left since.
-    return len([*islice(reader.scan(b"j/"), 2)]) == 1
+    return len([*islice(reader.scan(_JOINS), 2)]) == 1
 
 
 def may_vote(reader: Reader) -> list[NodeId]:
@@ -298,7 +311,7 @@ def management_voters(reader: Reader, without: NodeId = NO_NODE) -> list[NodeId]
 
 def groups(reader: Reader) -> dict[GroupId, list[NodeId]]:
     """Return the target voters of each execution group."""
-    return _members(reader, b"g/")
+    return _members(reader, _VOTERS)
 
 
 def target_voters(reader: Reader) -> dict[GroupId, list[NodeId]]:
@@ -308,7 +321,7 @@ def target_voters(reader: Reader) -> dict[GroupId, list[NodeId]]:
 
 def learners(reader: Reader) -> dict[GroupId, list[NodeId]]:
     """Return the target learners (in-memory nodes and seats) of each execution group that has any."""
-    return _members(reader, b"l/")
+    return _members(reader, _LEARNERS)
 
 
 def seats(reader: Reader) -> list[tuple[GroupId, NodeId]]:
@@ -328,7 +341,7 @@ def target_members(reader: Reader) -> dict[GroupId, list[NodeId]]:
 def _members(reader: Reader, prefix: bytes) -> dict[GroupId, list[NodeId]]:
     """Return the node lists stored under a key prefix, such as ``g/``, by group."""
     return {
-        GroupId(int.from_bytes(key[2:], "big")): [NodeId(each) for each in unpack_record(data)]
+        GroupId(_id_in(key)): [NodeId(each) for each in unpack_record(data)]
         for key, data in reader.scan(prefix)
     }
 
@@ -348,7 +361,7 @@ class Placement(NamedTuple):
 
 def last_placement(reader: Reader, group: GroupId) -> Placement | None:
     """Return a group's last report; None before its first."""
-    data = reader.get(b"a/" + group.to_bytes(4, "big"))
+    data = reader.get(_REPORTED + group.to_bytes(4, "big"))
     if data is None:
         return None
     index, members = unpack_record(data)
@@ -369,10 +382,13 @@ def reported_voters(reader: Reader, group: GroupId) -> list[NodeId]:
     reported = last_placement(reader, group)
     if reported is None:
         # A group that has not reported yet starts with its target voters.
-        return members_of(reader, b"g/", group)
+        return members_of(reader, _VOTERS, group)
     # A report does not say who votes. Leave out the in-memory learners, the seats and the former seats.
     learner_ids = [each.id for each in nodes(reader) if each.learns]
-    learner_ids += [*members_of(reader, b"l/", group), *members_of(reader, b"w/", group)]
+    learner_ids += [
+        *members_of(reader, _LEARNERS, group),
+        *members_of(reader, _FORMER_SEATS, group),
+    ]
     return [each for each in reported.members if each not in learner_ids]
 
 
@@ -388,7 +404,7 @@ def stable_groups(reader: Reader) -> list[GroupId]:
 
 def moved_out_nodes(reader: Reader, group: GroupId) -> list[NodeId]:
     """Return the nodes that were moved out of a group and may still have its data."""
-    return members_of(reader, b"o/", group)
+    return members_of(reader, _MOVED_OUT, group)
 
 
 def may_enter(reader: Reader, group: GroupId, node_id: NodeId) -> bool:
@@ -456,7 +472,7 @@ def fill_vacancies(
     filled = {}
     for group, members in targets.items():
         filled[group] = members = list(members)
-        seated = members_of(reader, b"l/", group)
+        seated = members_of(reader, _LEARNERS, group)
         while len(members) < (size or refill_size(reader, group)):
             free = [
                 node_id
@@ -465,9 +481,10 @@ def fill_vacancies(
             ]
             if not free:
                 break
-            in_zone = Counter(map(zone_of.get, members))
+            voters_in_zone = Counter(map(zone_of.get, members))
             *_, chosen = min(
-                (in_zone[zone_of.get(each)], load[each], each not in seated, each) for each in free
+                (voters_in_zone[zone_of.get(each)], load[each], each not in seated, each)
+                for each in free
             )
             load[chosen] += 1
             members.append(chosen)

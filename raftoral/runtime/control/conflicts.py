@@ -46,6 +46,7 @@ if TYPE_CHECKING:
 
 FIELDS_MAX: Final = 5
 """How many of the differing fields an error names."""
+_PATH_LENGTH_MAX: Final = 200
 _UNROUNDED: Final = Context(prec=MAX_PREC, Emax=MAX_EMAX, Emin=MIN_EMIN)
 """A context for decimals in which removing trailing zeros rounds off no other digit."""
 
@@ -60,36 +61,57 @@ async def is_repeated_start(
     """
     run_id, name = op.id or "", op.workflow
     with suppress(RaftoralError):
-        group = await starts.routing.find_group(RunId(run_id))
-        page = await histories.public_page(group, RunId(run_id), generation=0, position=0)
-        # A run's histories are numbered by *generation*, and only the first, 0, has the original input. If that one has
-        # expired, the page is from a later generation.
-        started = decode(page.events[0]) if page.events and not page.generation else None
-        if isinstance(started, RunStarted) and started.name == name:
-            # Convert the new input to the form in which the run's version would store it.
-            command = await starts.command(
-                RunId(run_id), name, started.version, given, parameters=op.parameters
-            )
-            now = unpack_trusted(command.input)
-            # `is_other` says whether the inputs differ at all. If they do not, the group has refused the start for
-            # another reason than its input, and the last comparison below must not overrule that. `normalize` removes
-            # what does not count as a difference, such as the names of classes and the order of keys.
-            is_other = any(_differences("input", normalize(started.input), normalize(now)))
-            now, stored = _trim_zeros(now), _trim_zeros(started.input)
-            fields = _differences("input", normalize(stored), normalize(now))
-            if named := ", ".join(visible(each[:200]) for each in islice(fields, FIELDS_MAX)):
-                # Append this to the error's message, marked as data of the run.
-                error.quoting(f"this start differs in {named}")
-            # The types of the workflow's parameters and result, if this node has its function.
-            code = starts.loader.local_workflow(name, started.version)
-            declared = hints_of(code.function).values() if code else ()
-            if _lacks_only_lost_fields(now, stored, [*declared, *_classes_of(given)]):
-                return True
-            # The last case: the current classes may store the same input differently, such as 2.0 for 2. So convert the
-            # first input again, and compare the result with the new one.
-            first = await starts.command(RunId(run_id), name, started.version, started.input)
-            return is_other and is_equivalent(now, _trim_zeros(unpack_trusted(first.input)))
+        started = await _first_event(starts, histories, RunId(run_id))
+        if started is None or started.name != name:
+            return False
+        # Build the command that would start the run on its version, only to get the new input in its stored form.
+        command = await starts.command(
+            RunId(run_id), name, started.version, given, parameters=op.parameters
+        )
+        now = unpack_trusted(command.input)
+        inputs_differ = any(_differing_fields(started.input, now))
+        now, stored = _trim_zeros(now), _trim_zeros(started.input)
+        _add_to_message(error, _differing_fields(stored, now))
+
+        # Has the input only lost fields, like `coupon`? Its classes show that. They come from the workflow's
+        # annotations, if this node has the function, and from the caller's objects.
+        code = starts.loader.local_workflow(name, started.version)
+        declared = hints_of(code.function).values() if code else ()
+        if _lacks_only_lost_fields(now, stored, [*declared, *_classes_of(given)]):
+            return True
+
+        # Suppose that `total` was an int and has become a float. The first start has stored 2, and this one has 2.0. So
+        # convert the first input with the current classes too, and compare again. Inputs that were equal all along do
+        # not count: the group has then refused the start for another reason, which must not be overruled.
+        first = await starts.command(RunId(run_id), name, started.version, started.input)
+        return inputs_differ and is_equivalent(now, _trim_zeros(unpack_trusted(first.input)))
     return False
+
+
+async def _first_event(starts: Starts, histories: Histories, run_id: RunId) -> RunStarted | None:
+    """Return the event that has a run's original input; None if that is no longer stored.
+
+    A run begins a new history when it is retried, for example. Its histories are numbered by *generation*, from 0.
+    """
+    group = await starts.routing.find_group(run_id)
+    page = await histories.public_page(group, run_id, generation=0, position=0)
+    # If the first history has expired, the page is from a later one, which may have another input.
+    if not page.events or page.generation:
+        return None
+    event = decode(page.events[0])
+    return event if isinstance(event, RunStarted) else None
+
+
+def _differing_fields(stored: Value, now: Value) -> Iterator[str]:
+    """Return the paths at which two inputs differ, apart from the names of classes and the order of keys."""
+    return _differences("input", normalize(stored), normalize(now))
+
+
+def _add_to_message(error: RunConflict, fields: Iterator[str]) -> None:
+    """Append the first few ``fields`` to an error's message, marked as data of the run."""
+    shown = (visible(each[:_PATH_LENGTH_MAX]) for each in islice(fields, FIELDS_MAX))
+    if named := ", ".join(shown):
+        error.quoting(f"this start differs in {named}")
 
 
 async def repeated_payload(starts: Starts, histories: Histories, update: Update) -> Value:
@@ -102,15 +124,18 @@ async def repeated_payload(starts: Starts, histories: Histories, update: Update)
         for event in (decode(data) for data in history.events if update_id in data):
             if isinstance(event, UpdateAnswered | UpdateAccepted) and event.update_id == update.id:
                 stored = _trim_zeros(event.value)
-                # Collect the classes that the payload may have: those that the workflow declares for this update, if
-                # this node has its code, and those of the caller's objects.
-                mailboxes = starts.loader.registry.mailboxes.get((history.name, history.version))
-                declared = mailboxes.accepted("update").kinds if mailboxes else {}
-                kinds = [*declared.get(update.update, ()), *_classes_of(update.payload)]
+                kinds = _payload_types(starts, history.name, history.version, update)
                 if is_equivalent(now, stored) or _lacks_only_lost_fields(now, stored, kinds):
                     return event.value
                 return None
     return None
+
+
+def _payload_types(starts: Starts, workflow: str, version: int, update: Update) -> list[Any]:
+    """Return the types that a workflow declares for an update, if this node has its code, and the payload's own."""
+    mailboxes = starts.loader.registry.mailboxes.get((workflow, version))
+    types_by_update = mailboxes.accepted("update").kinds if mailboxes else {}
+    return [*types_by_update.get(update.update, ()), *_classes_of(update.payload)]
 
 
 def _classes_of(given: object) -> set[type]:

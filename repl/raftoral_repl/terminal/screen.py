@@ -16,6 +16,7 @@ build the rows of the panes from the debugger's state, the ``session``:
 from __future__ import annotations
 
 import asyncio
+import math
 import sys
 import threading
 from functools import lru_cache, partial
@@ -86,6 +87,7 @@ KEYS: Final = {
 HINTS: Final = " F1 help  F5 cont  F6 reverse  F7 forks  F9 break  F10 next  F11 step  Tab panes"
 NARROW_COLUMNS: Final = 100
 """Below this many columns, the source pane takes the full width."""
+_PROGRESS_CELLS: Final = 10
 
 
 class Rows(NamedTuple):
@@ -97,6 +99,18 @@ class Rows(NamedTuple):
     size: int = 0
     row: Callable[[int], StyleAndTextTuples] = lambda _at: []
     current: int = 0
+
+
+class _Position(NamedTuple):
+    """A place that the user has visited, to which Alt-Left and Alt-Right return.
+
+    ``history`` is one of the open run's histories. If the user was in a child run, ``route`` leads from there to that
+    child. ``stop`` is the index of the stop.
+    """
+
+    history: History
+    stop: int
+    route: Route
 
 
 class Pane(UIControl):
@@ -142,18 +156,22 @@ class Pane(UIControl):
         """Move the cursor to the next row that contains ``text``."""
         size, row, current = self.rows
         order = (*range(current + 1, size), *range(current))
-        # A row is a list of (style, text).
-        matches = (
-            at for at in order if text.lower() in "".join(part[1] for part in row(at)).lower()
-        )
+        matches = (at for at in order if text.lower() in _text_of(row(at)).lower())
         self.scroll(next(matches, current) - current)
+
+
+def _text_of(row: StyleAndTextTuples) -> str:
+    """Return a row without its styles."""
+    return "".join(text for _style, text, *_ in row)
 
 
 def _wrap(row: StyleAndTextTuples, width: int) -> StyleAndTextTuples:
     """Pad a row with spaces, so that a window of this width breaks it between words."""
     padded: StyleAndTextTuples = []
     column = 0
-    for is_space, group in groupby(explode_text_fragments(row), lambda each: each[1] == " "):
+    # Split the row into single characters, each a (style, text), and group those into words and runs of spaces.
+    characters = explode_text_fragments(row)
+    for is_space, group in groupby(characters, lambda each: each[1] == " "):
         word = [*group]
         size = fragment_list_width(word)
         # Drop the spaces at the start of a wrapped line.
@@ -181,10 +199,9 @@ class FullScreen:
         self._submitted: SimpleQueue[str | Callable[[], None]] = SimpleQueue()
         self._output: list[Line] = []
         # The index in `_output` of the latest command.
-        self._latest = 0
-        # The positions for Alt-Left and Alt-Right. Each has a top-level history, the index of a stop, and the route to
-        # the child run that the stop is in, if any. `_visit` is the index of the current position.
-        self._visited: list[tuple[History, int, Route]] = []
+        self._last_command_at = 0
+        # The positions that the user has visited, and the index of the current one among them.
+        self._visited: list[_Position] = []
         self._visit = -1
         # The status bar, the prompt, and the error of the last poll of a live run.
         self._bar = self._prompt = self._follow_error = ""
@@ -252,9 +269,12 @@ class FullScreen:
     def _output_height(self) -> Dimension:
         """Return the height of the output pane. It grows to show all that the latest command has printed."""
         rows, columns = get_app().output.get_size()
-        lines = (_wrap([("", each.text)], columns) for each in self._output[self._latest :][-rows:])
-        # One row for the title. `-(-a // b)` divides and rounds up, and an empty line takes a row too.
-        needed = 1 + sum(-(-fragment_list_width(each) // max(1, columns)) or 1 for each in lines)
+        # More lines than the terminal has rows could not be shown anyway.
+        latest = self._output[self._last_command_at :][-rows:]
+        widths = (fragment_list_width(_wrap([("", each.text)], columns)) for each in latest)
+        # The title takes one row. A long line takes several, and an empty line takes one too.
+        needed = 1 + sum(math.ceil(width / max(1, columns)) or 1 for width in widths)
+        # The pane takes at least a quarter of the screen.
         height = max(2, needed, rows // 4)
         return Dimension(min=2, preferred=height, max=height)
 
@@ -299,19 +319,20 @@ class FullScreen:
         """
         self._busy = False
         self._refresh()
-        idle = 0
+        idle_polls = 0
         while True:
             try:
                 submitted = self._submitted.get(timeout=POLL_INTERVAL_S)
             except Empty:
-                idle += 1
-                if idle % round(1 / POLL_INTERVAL_S) == 0:
+                idle_polls += 1
+                polls_per_second = round(1 / POLL_INTERVAL_S)
+                if idle_polls % polls_per_second == 0:
                     self._follow()
                 if not self._session.has_changed:
                     continue
                 submitted = "reload"
             if isinstance(submitted, str):
-                self._latest = len(self._output)
+                self._last_command_at = len(self._output)
                 self.write(Line(visible(self._prompt + submitted), "faint"))
                 self._busy = True
                 return submitted
@@ -362,45 +383,22 @@ class FullScreen:
 
     def _navigate(self, by: int) -> None:
         """Go back or forward in the list of visited positions."""
-        if (
-            0 <= self._visit + by < len(self._visited)
-            # The history of that position may be gone, as after another `open`.
-            and self._visited[self._visit + by][0] in self._session.run.histories
-        ):
-            self._visit += by
-            self._session.switch(*self._visited[self._visit])
+        target = self._visit + by
+        if not 0 <= target < len(self._visited):
+            return
+        # The history of that position is gone if the user has opened another run since.
+        if self._visited[target].history in self._session.run.histories:
+            self._visit = target
+            self._session.switch(*self._visited[target])
 
     def _refresh(self) -> None:
         """Rebuild the status bar and panes from the session, and add the position to the visited list."""
         session = self._session
         self._prompt = session.prompt
         if session.opened is not None:
-            history, here = session.run.current, session.stop.position
-            code = history.trace.code.definition
-            top = session.run.root
-            place = top, session.at, session.run.route
-            # As in a browser, a new position discards those ahead of it.
-            if self._visited[self._visit : self._visit + 1] != [place]:
-                self._visit += 1
-                self._visited[self._visit :] = [place]
-            # `times` has one timestamp for each event. The progress bar has ten cells, of which `done` are filled.
-            total, done = len(history.times), 10 * here // len(history.times)
-            self._bar = visible(
-                f" {'■' * done}{'□' * (10 - done)} {here}/{total}  "
-                f"{'local' if top.is_local else history.trace.run_id}  {code.name}@{code.version}  "
-                f"{_state_label(session)}  {output.format_timestamp(history.times[max(0, here - 1)])}"
-            )
-
-            def event(at: int) -> StyleAndTextTuples:
-                if at == here:
-                    style = "class:place"
-                elif at > here:
-                    style = "class:faint"
-                else:
-                    style = ""
-                return [(style, f"{'▶' if at == here else ' '}{output.format_event(history, at)}")]
-
-            self._events.rows = Rows(total, event, min(here, total - 1))
+            self._note_visit(_Position(session.run.root, session.at, session.run.route))
+            self._bar = _status_bar(session)
+            self._events.rows = _event_rows(session.run.current, session.stop.position)
             source, shown = _source_rows(session), session.trace.stops[session.focus]
             # If the same stop is still displayed, as after setting a breakpoint, do not move the cursor.
             if shown is self._shown:
@@ -411,6 +409,13 @@ class FullScreen:
             self._source.rows = _draft_rows(session)
             self._state.rows, self._events.rows = Rows(), Rows()
         self._app.invalidate()
+
+    def _note_visit(self, position: _Position) -> None:
+        """Make ``position`` the current one. As in a browser, a new position discards those ahead of it."""
+        # The slice has the current position, and is empty before the first visit.
+        if self._visited[self._visit : self._visit + 1] != [position]:
+            self._visit += 1
+            self._visited[self._visit :] = [position]
 
     def _toggle_breakpoint(self, line: int) -> None:
         """Submit the command that sets or removes a breakpoint at a line of the displayed file."""
@@ -493,6 +498,36 @@ class FullScreen:
         return keys
 
 
+def _status_bar(session: Session) -> str:
+    """Return the top line: the progress through the history, the run, its code, its state and the time."""
+    history, here = session.run.current, session.stop.position
+    code = history.trace.code.definition
+    # `times` has one timestamp for each event. `here` is the number of events before the current stop.
+    total = len(history.times)
+    filled = _PROGRESS_CELLS * here // total
+    return visible(
+        f" {'■' * filled}{'□' * (_PROGRESS_CELLS - filled)} {here}/{total}  "
+        f"{'local' if session.run.root.is_local else history.trace.run_id}  {code.name}@{code.version}  "
+        f"{_state_label(session)}  {output.format_timestamp(history.times[max(0, here - 1)])}"
+    )
+
+
+def _event_rows(history: History, here: int) -> Rows:
+    """Return the history pane's rows. The event at ``here`` is marked as the next, and later ones are faint."""
+
+    def row(at: int) -> StyleAndTextTuples:
+        if at == here:
+            style = "class:place"
+        elif at > here:
+            style = "class:faint"
+        else:
+            style = ""
+        return [(style, f"{'▶' if at == here else ' '}{output.format_event(history, at)}")]
+
+    total = len(history.times)
+    return Rows(total, row, min(here, total - 1))
+
+
 def _state_label(session: Session) -> str:
     """Return the name of the current history, or "live"; and whether the run is held, parked or paused.
 
@@ -513,17 +548,14 @@ def _state_label(session: Session) -> str:
 def _breakpoints_by_line(session: Session) -> dict[int, int]:
     """Return the numbers of the breakpoints in the displayed file, by line."""
     file = session.trace.stops[session.focus].file
-    places = (
-        (number, parse_line(each.what))
-        for number, each in session.breakpoints.items()
-        if each.kind == "break"
-    )
-    return {
-        # `at` is (file, line). Without a file, a breakpoint is in the workflow's own.
-        at[1]: number
-        for number, at in places
-        if at and file.endswith(at[0] or session.trace.code.file)
-    }
+    numbers = {}
+    for number, each in session.breakpoints.items():
+        if each.kind == "break" and (place := parse_line(each.what)):
+            # The user has typed "app.py:12", or just "12" for a line of the workflow's own file.
+            typed_file, line = place
+            if file.endswith(typed_file or session.trace.code.file):
+                numbers[line] = number
+    return numbers
 
 
 def _source_rows(session: Session) -> Rows:
@@ -541,7 +573,7 @@ def _source_rows(session: Session) -> Rows:
         return [
             ("class:error", "●" if at + 1 in breakpoints else " "),
             ("class:bar" if is_here else "class:faint", f"{at + 1:>3} {marks.get(at + 1, ' ')}"),
-            *((f"{part[0]} {weight}", part[1]) for part in highlight_line(at)),
+            *((f"{style} {weight}", text) for style, text, *_ in highlight_line(at)),
         ]
 
     return Rows(len(lines), row, max(0, min(stop.line, len(lines)) - 1))
