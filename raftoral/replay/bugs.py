@@ -100,11 +100,13 @@ class BugTracker:
     def is_withheld(self, wait: Wait) -> bool:
         """Return whether a wait follows a bug whose clean-up is withheld, so that no owner has acted on it."""
         branch = self._branch_of.get(wait.path)
-        # A `CallbackWait` stands for a callback that is already open, so the owner has acted on it.
+        # Nothing is withheld, or no branch has yielded this step. Nor does a `CallbackWait` count: it stands for a
+        # callback that is already open, so that whoever has its token can complete it.
         if not self._pending.withheld_from or branch is None or isinstance(wait, CallbackWait):
             return False
-        # A wait that began before the bug's clean-up is not affected. One that began with it or later is, in any
-        # branch.
+        # Suppose that another branch was already waiting for `charge` when the bug happened. That step goes on. But a
+        # step that any branch has yielded with the clean-up or later is withheld too. Both times are positions in the
+        # history.
         since = branch.blocked_since
         return any(each.withheld_from and each.since <= since for each in self._unwindings.values())
 
@@ -186,30 +188,35 @@ class BugTracker:
         """
         assert self.body is not None
         # `error` is the bug that the branch is cleaning up after, if any. `escapes` says that no handler can catch it.
-        # Raftoral's own language, `.rwf`, tracks both itself.
+        # For Python, that is read from the bytecode. Raftoral's own workflow language keeps track of both itself.
         if not is_unwinding:
             error, escapes = None, False
         elif self.body.is_python:
             error, escapes = bug_in_flight(branch.generator, self.is_bug)
         else:
             error, escapes = branch.scopes.bug_in_flight
-        # The number that the next yielded event will get.
+        # The number that this effect's event will get.
         withheld_from = self._pending.sequence + 1
+        # An earlier effect of this branch was clean-up after a bug.
         if (earlier := self._unwindings.get(branch)) is not None:
             if not escapes:
-                # The clean-up itself has replaced the exception, so the bug no longer stops the branch.
+                # No bug is bound to stop the branch any more, as when the `finally` has raised a declared error in its
+                # place. So there is no reason to withhold anything.
                 self._release_cleanup(branch)
-            # The branch is still in the clean-up that is already noted.
+            # The branch is still in that clean-up, and no other bug escapes from it. Keep the record as it is.
             if is_unwinding and (earlier.error is error or not escapes):
                 return
-            # If the clean-up has a bug of its own, its earlier events stay withheld.
+            # The branch has left that clean-up, or the clean-up has a bug of its own. In the second case, a new record
+            # replaces the old one below, and the events that were withheld stay so.
             withheld_from = self._unwindings.pop(branch).withheld_from or withheld_from
         # The branch is not cleaning up after a bug.
         if error is None:
             return
+        # Note the clean-up even if a handler may catch the bug. It then runs, and a later report can say so.
         unwinding = self._unwindings[branch] = _Unwinding(error, self._pending.last_input)
         if escapes:
             unwinding.withheld_from = withheld_from
+            # If events are withheld already, their earlier number stays in force.
             self._pending.withheld_from = self._pending.withheld_from or withheld_from
             self._report_bug(branch, error)
 
@@ -225,8 +232,8 @@ class BugTracker:
         # Events stay withheld from the earliest clean-up that another branch still has.
         withheld = filter(None, (each.withheld_from for each in self._unwindings.values()))
         self._pending.withheld_from = min(withheld, default=0)
-        # A branch that is still in its clean-up may continue. One that has passed it stays stopped, and only the text
-        # of its report changes.
+        # A branch that waits in its `finally` may continue, so it no longer counts as stopped. One that is `Broken`
+        # stays stopped. If that is by this bug, its description must stop saying that the clean-up waits.
         if not isinstance(branch.blocked, Broken):
             self.bugs.pop(branch, None)
         elif branch.blocked.error is unwinding.error:
@@ -235,8 +242,9 @@ class BugTracker:
     def _release_if_recorded(self, branch: Branch) -> None:
         """Release a branch's clean-up if the history has recorded it.
 
-        The caller has found that the history's next event belongs to this branch. That event must match the branch's
-        oldest uncommitted one. So if the latter is withheld, the clean-up has run before.
+        The caller has found that the history's next event belongs to this branch. It must then match the oldest event
+        that the branch has yielded and that is not committed, ``uncommitted[0]``. If that one is withheld, like
+        ``unlock`` in the module's example, the history shows that the clean-up has run before.
         """
         unwinding = self._unwindings.get(branch)
         if (

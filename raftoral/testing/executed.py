@@ -76,10 +76,10 @@ class ExecutedCode:
 
     def _check(self, frame: FrameType) -> bool:
         """Report the findings in a frame's function. Return whether its later calls can be ignored."""
-        # The function is not the application's.
+        # The function belongs to Raftoral, the standard library or pytest, for example.
         if location_of(frame) is None:
             return True
-        # The frames from this one out to the replay, innermost first.
+        # The frames from this one out to the engine's code that drives the workflow, innermost first.
         stack = workflow_stack(frame)
         # No workflow has called it this time, but one may later.
         if stack is None or (workflow := self.workflows.get(running_workflow())) is None:
@@ -89,7 +89,9 @@ class ExecutedCode:
         # `missed_diagnostics` lints the function, and leaves out what the first lint has found.
         if module is None or not (found := missed_diagnostics(workflow, module, code)):
             return True
-        # It was reached through a test's fake or a library's hook. The workflow may still call it directly.
+        # Suppose that the call came through a *fake*, a test's stand-in for real code, or through a *hook*, a function
+        # that a library calls back. That is not reported. But keep watching, since the workflow may also call the
+        # function directly.
         if any(_is_fake(each.f_code, workflow, home) for each in stack) or _is_hook(stack, home):
             return False
         callers = stack[1:]
@@ -140,21 +142,24 @@ def _is_fake(code: CodeType, workflow: Workflow[Any, Any], home: Path) -> bool:
         is_in_test = bool(separator) and outer.lower().startswith("test") and slips.is_test(file)
         # If `test_refund` defines the workflow too, its other functions may be the workflow's own helpers.
         return is_in_test and not workflow.function.__qualname__.startswith(outer)
-    # A folder `tests` counts only if the workflow's file is not in it too.
+    # Any other file is a fake if it is a test, or is in a folder `tests`. But if the workflow is in `tests/shop/`, then
+    # `tests/shop/prices.py` is a part of it. So ignore the folders that contain the workflow's file too.
     folders = {each.name for each in file.parents if each not in home.parents}
     return slips.is_test(file) or not folders.isdisjoint({"test", "tests"})
 
 
 def _is_hook(stack: list[FrameType], home: Path) -> bool:
-    """Return whether a library that the lint does not accept has called back into the project, as for a log sink.
+    """Return whether the stack has a call from a library back into the project.
 
-    The user has had to allow that library by a comment, which covers such hooks too. A decorated function is no hook:
-    the library's wrapper may only be passing on the workflow's own call.
+    Suppose that a workflow logs with a library that the lint forbids, and the user has allowed that line by a comment.
+    The library calls the project's own log sink, which reads the clock. The comment is taken to cover the sink too.
+
+    A decorated function is no hook: the library's wrapper may only be passing on the workflow's own call.
     """
     for callee, caller in pairwise(stack):
         module = _module(callee, home)
-        # The callee is the project's. The caller is not, and is a module that the lint does not accept as pure:
-        # `rule_of` returns the rule that forbids it.
+        # The callee is in the project (`module`), and the caller is outside it, in a module that the lint forbids
+        # (`rule_of` returns the rule that does).
         if module and rule_of(module_of(caller)) and not _module(caller, home):
             function = function_of_code(module, callee.f_code)
             if function is None or not function.node.decorator_list:

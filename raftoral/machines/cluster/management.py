@@ -1,7 +1,8 @@
-"""Reads the state of group 0: its nodes, groups and slots. `machine` changes that state, and emits the events here.
+"""Reads the state of group 0: its nodes, groups and slots. It also chooses the nodes that fill a group's vacancies.
 
 Group 0 is the Raft group that manages the cluster; the *execution groups* 1..n store the runs. Run ids are hashed into
-*slots*, and each slot belongs to one execution group. Group 0 never sees the state of a run.
+*slots*, and each slot belongs to one execution group. Group 0 never sees the state of a run. Its state is changed
+by `raftoral.machines.cluster.machine`, which emits the events that are defined here.
 
 Group 0 cannot change the members of another group, since each Raft group does that through its own log. So it stores
 two lists: the *target* members, which it has chosen, and the *placement*, which the group has last reported. A group is
@@ -40,14 +41,14 @@ Keys::
     outbox/... the application's outboxes (`raftoral.machines.cluster.outbox_claims`)
     names/...  names of the application's classes and enum members (`raftoral.registry.names`)
 
-A node without a disk forgets its votes when it stops. So if it joins a cluster in which some node has a disk, it never
-votes. It becomes a *learner* in some groups, a member that gets the log but has no vote. It can execute their runs, and
-stays in these groups until it leaves. If no node has a disk when it joins, it votes. It keeps voting when nodes with
-disks join later, because they could not replace all voters at the same time.
+A *learner* is a member that gets a group's log but has no vote. It can execute the group's runs. There are two kinds:
 
-A node that votes in no execution group gets a *seat* in one (`Seat`): it is a learner there, so that it can execute
-runs. A seat never counts as a voter, even while it is leaving the group. If its node becomes a target voter of the same
-group, the seat ends and its data is kept.
+- An in-memory node. It has no disk, and so forgets its votes when it stops. If it joins a cluster in which some node
+  has a disk, it never votes, and is a learner in some groups until it leaves. If no node has a disk when it joins, it
+  votes, and goes on doing so when nodes with disks join later.
+- A *seat*. Suppose that a cluster has more nodes than its groups need voters. A node that votes in no execution group
+  would be idle, so it is made a learner in one. It does not count as a voter there, even while it is leaving the group.
+  If it becomes a target voter of that group, the seat ends and its data is kept.
 """
 
 from __future__ import annotations
@@ -192,7 +193,8 @@ def refill_size(reader: Reader, group: GroupId) -> int:
     Growth beyond that is done by moves, which copy only a few groups at a time.
     """
     wanted = replicas(reader)
-    # A group is always filled up to the default of three. Only a cluster with five replicas has to look further.
+    # `commands.REPLICAS` is the default of three, up to which a group is always filled at once. Suppose that the
+    # cluster is raised to five: a group that has reached four is then refilled to four, and gets its fifth by a move.
     if wanted == commands.REPLICAS:
         return wanted
     return min(wanted, max(commands.REPLICAS, len(reported_voters(reader, group))))
@@ -257,7 +259,7 @@ def is_gone(reader: Reader, node_id: NodeId) -> bool:
 
 def has_had_one_node(reader: Reader) -> bool:
     """Return whether no node has joined the first one since the cluster was bootstrapped, restored or recovered."""
-    # Each join leaves a key, even if its node has left since.
+    # Each node that joins leaves a key, even if it has left since. So a single key is that of the first node.
     return len([*islice(reader.scan(_JOINS), 2)]) == 1
 
 
@@ -296,12 +298,13 @@ def management_voters(reader: Reader, without: NodeId = NO_NODE) -> list[NodeId]
     - The five oldest nodes, with the absent ones last.
     """
     candidates = [each for each in may_vote(reader) if each != without]
-    # With three nodes or fewer, there is nothing to choose.
+    # With three nodes or fewer, all vote. Without the rule for zones, the oldest do: they have the lowest ids.
     if len(candidates) <= commands.REPLICAS or not follows_zone_rule(reader):
         return candidates[:MANAGEMENT_VOTERS_MAX]
     absent, zone_of = absent_nodes(reader), zones_of(reader)
     present = {each: zone_of[each] for each in candidates if each not in absent}
     size = min(len(candidates), MANAGEMENT_VOTERS_MAX)
+    # `zones.choose` takes the oldest nodes such that each zone has fewer than half, and returns none if it cannot.
     return sorted(
         zones.choose(present, size)
         or zones.choose(present, replicas(reader))
@@ -326,7 +329,7 @@ def learners(reader: Reader) -> dict[GroupId, list[NodeId]]:
 
 def seats(reader: Reader) -> list[tuple[GroupId, NodeId]]:
     """Return the group and the node of every seat."""
-    # A learner that may vote elsewhere has a seat. The other learners are in-memory nodes.
+    # A learner that may vote elsewhere has a seat. This leaves out the in-memory learners and the leaving nodes.
     voting = {*may_vote(reader)}
     by_group = learners(reader).items()
     return [(group, each) for group, members in by_group for each in members if each in voting]
@@ -383,7 +386,8 @@ def reported_voters(reader: Reader, group: GroupId) -> list[NodeId]:
     if reported is None:
         # A group that has not reported yet starts with its target voters.
         return members_of(reader, _VOTERS, group)
-    # A report does not say who votes. Leave out the in-memory learners, the seats and the former seats.
+    # A report lists all members, and does not say who votes. So leave out the learners: the in-memory ones, the seats,
+    # and the nodes that have given up a seat but may still be in the report.
     learner_ids = [each.id for each in nodes(reader) if each.learns]
     learner_ids += [
         *members_of(reader, _LEARNERS, group),
@@ -482,6 +486,8 @@ def fill_vacancies(
             if not free:
                 break
             voters_in_zone = Counter(map(zone_of.get, members))
+            # The smallest tuple wins, and its last item is the node. A node with a seat is preferred (False sorts
+            # first) because it already has the group's log.
             *_, chosen = min(
                 (voters_in_zone[zone_of.get(each)], load[each], each not in seated, each)
                 for each in free

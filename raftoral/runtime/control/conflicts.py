@@ -7,10 +7,10 @@ raises `RunConflict`. But the caller has only repeated itself, and should join t
 So after such a refusal, `raftoral.runtime.handlers` has this module read the first value from the history. A request
 *repeats* the earlier one if the two differ only in these ways:
 
-- It lacks fields that its classes have lost. The classes must show that, since a field that may be `msgspec.UNSET` is
-  also absent from a request that merely omits it.
+- It lacks fields that its classes no longer have, like `coupon`. If `Order` still has `coupon` as a field that may be
+  left out (`msgspec.UNSET`), the caller has omitted it on purpose, and the request is another one.
 - Its decimals have other trailing zeros, such as 5.0 and 5.00.
-- For a start: the current classes would store the first input as they store this one.
+- For a start: a field has changed its type, as from int to float, so the same input is stored as 2.0 instead of 2.
 
 If a start really differs, its error gets the names of the fields that do. In the code, ``stored`` is the first
 request's value, and ``now`` is the new one in the same stored form.
@@ -122,6 +122,7 @@ async def repeated_payload(starts: Starts, histories: Histories, update: Update)
         # A fast path: decode only the events whose bytes contain the id.
         update_id = (update.id or "").encode()
         for event in (decode(data) for data in history.events if update_id in data):
+            # An event of either kind has the payload with which the update was first sent.
             if isinstance(event, UpdateAnswered | UpdateAccepted) and event.update_id == update.id:
                 stored = _trim_zeros(event.value)
                 kinds = _payload_types(starts, history.name, history.version, update)
@@ -142,13 +143,14 @@ def _classes_of(given: object) -> set[type]:
     """Return the classes of a request's objects, for a node that lacks the workflow's code."""
     if isinstance(given, dict):
         given = [*given.values()]
+    # The class of the value itself, and those of its items if it has several, such as a call's arguments.
     return {type(given), *map(type, given if isinstance(given, list | tuple) else ())}
 
 
 def _lacks_only_lost_fields(value: Value, stored: Value, kinds: list[Any]) -> bool:
     """Return whether ``value`` is ``stored`` without some fields that the classes in ``kinds`` cannot omit."""
-    # A stored object has a *tag* that names its class. ``lacked`` has a ``(tag, field)`` for each field that only
-    # ``stored`` has.
+    # A stored object has a *tag* that names its class. In the module's example, `lacked` has one pair: the tag of
+    # `Order`, and "coupon". It is empty if the values differ in any other way, or not at all.
     if not (lacked := lacked_fields(value, stored)):
         return False
     # Find the classes inside those types, such as `Item` in `list[Item]`. A class's layout describes its stored fields.

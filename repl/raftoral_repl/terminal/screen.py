@@ -9,7 +9,9 @@ build the rows of the panes from the debugger's state, the ``session``:
     trace.stops   the *stops*, the points in the run where the debugger can pause
     at, stop      the index of the current stop, and that stop
     focus         the index of the stop that is displayed; it differs from ``at`` if the user selects a caller's frame
-    run           the open run. It has several histories if the user has forked it, and each may have children
+    run           the open run. It has several histories if the user has forked it, and each may have child runs
+    run.current   the history that is displayed; ``run.root`` is the top-level history to which that belongs
+    is_live       whether the displayed history is that of a run in a cluster, which may get more events
     draft         the source file that the user is editing
 """
 
@@ -247,6 +249,7 @@ class FullScreen:
 
         source, state, events, log = (pane.box for pane in self._panes)
         rule = partial(Window, width=1, char="│", style="class:faint")
+        # The panes share the space by their weights, except that the output pane is as high as its content needs.
         for box in (source, state, events, log):
             box.width = box.height = share(2)
         log.height = self._output_height
@@ -336,6 +339,7 @@ class FullScreen:
                 self.write(Line(visible(self._prompt + submitted), "faint"))
                 self._busy = True
                 return submitted
+            # It is an action that a key has queued, so that it runs in this thread. It counts as no command.
             submitted()
             self._refresh()
 
@@ -359,6 +363,7 @@ class FullScreen:
                 return
             self._output += lines
             size = len(self._output)
+            # The cursor goes to the last line, so that the pane shows the newest output.
             self._log.rows = Rows(
                 size, lambda at: highlight(self._session, self._output[at]), size - 1
             )
@@ -534,8 +539,10 @@ def _state_label(session: Session) -> str:
     A *held* run waits for an operator's decision on a failed step, and a *parked* one for the fix of a bug.
     """
     run = session.run
+    # The current history and those of its descendants, if they have not ended.
     tree = [each for _, each in run.current.tree() if not each.has_ended]
     labels = [] if session.is_live else [run.root.name]
+    # For a live run, the cluster's record of it (`run.state`) may also say that it is held.
     if any(each.is_held for each in tree) or (session.is_live and run.state and run.state.held):
         labels.append("held")
     elif any(each.is_parked for each in tree):
@@ -564,6 +571,7 @@ def _source_rows(session: Session) -> Rows:
     stop, breakpoints = stops[session.focus], _breakpoints_by_line(session)
     lines = session.trace.code.lines(stop.file)
     highlight_line = _highlight_file(lexer_of(session), "\n".join(lines))
+    # ▶ marks the current line of the displayed frame, and ▷ that of each other frame in this file.
     marks = {stops[at].line: "▷" for at in session.frames() if stops[at].file == stop.file}
     marks[stop.line] = "▶"
 
@@ -600,11 +608,13 @@ def _state_rows(session: Session) -> Rows:
     """Return the state pane's rows: the frame and its variables, with changed values starred."""
     stops = session.trace.stops
     stop = stops[session.focus]
-    # The variables are those of the stop with the index `stop.statement`, so compare with the stop before that one.
+    # A stop at an event has no variables of its own, and shows those of a statement's stop, whose index is
+    # `stop.statement`. To find what has changed, compare with the stop before that one.
     before = stops[max(0, stop.statement - 1)].variables
     lines = [Line(f" in {stop.frame.name}", "place")]
     if stop.error:
         lines.append(Line(f" raises {stop.error}", "error"))
+    # *Displays* are expressions that the user has asked to see at each stop. They are never starred.
     for name, text in {**stop.variables, **session.evaluate_displays()}.items():
         is_new = name in stop.variables and before.get(name) != text
         lines.append(Line(f"{'*' if is_new else ' '}{name} = {text}", "changed" if is_new else ""))
