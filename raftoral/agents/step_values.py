@@ -53,6 +53,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
 _SETS: Final = ("$set", "$frozenset")
+"""The tags of the lists that stand for sets."""
+_AMOUNT: Final = re.compile(r"(?<!\S)\W?(\d+\.\d+)(?!\S)")
+"""Matches a word that is a number with a decimal point, perhaps after a symbol: ``5.00`` or ``$5.00``."""
 
 
 def pack_arguments(args: Mapping[str, Any]) -> bytes:
@@ -67,15 +70,16 @@ def pack_arguments(args: Mapping[str, Any]) -> bytes:
     # has the arguments for which the two differ.
     data = {name: _without_classes(each) for name, each in stored.items()}
     shown = {name: _with_shown_keys(data[name], value) for name, value in args.items()}
-    other = {
+    shown_otherwise = {
         name: each for name, each in shown.items() if each is not data[name] and each != data[name]
     }
-    if not other:
+    if not shown_otherwise:
         return pack_value(stored)
     # The additional field must not collide with an argument, so its name is longer than that of any.
     unused_name = f"~{max(stored, key=len)}"
     # A record has one byte of flags for each field. This one byte marks the first field as `HIDDEN`.
-    return pack_value(tagged(f"{RECORD}Arguments", {unused_name: other, **stored}, bytes([HIDDEN])))
+    flags = bytes([HIDDEN])
+    return pack_value(tagged(f"{RECORD}Arguments", {unused_name: shown_otherwise, **stored}, flags))
 
 
 def read_arguments(function: Callable[..., Any], packed: bytes) -> dict[str, Any]:
@@ -166,24 +170,7 @@ def _rekeyed(data: Any, named: Any, shown: Any) -> Any:
     """
     members: Any
     if all(isinstance(each, dict) for each in (data, named, shown)) and len(named) == len(shown):
-        # A dict whose keys are not strings is stored with text keys, and has the original ones in its attribute
-        # `extra`. The two must keep matching, so only the values are converted here.
-        if getattr(data, "extra", None) is not None:
-            members = {
-                key: _rekeyed(it, named.get(key), shown.get(key)) for key, it in data.items()
-            }
-        else:
-            # A key that only the JSON has, such as a computed field, gets the value that was shown.
-            members = {
-                key: _rekeyed(data[name], named[name], item)
-                if name in data
-                else EXACT_VALUES.encode(item)
-                for name, (key, item) in zip(named, shown.items(), strict=True)
-            }
-            # Add the fields that the JSON excludes.
-            members |= {
-                key: it for key, it in data.items() if key not in named and key not in members
-            }
+        members = _rekeyed_entries(data, named, shown)
     elif all(isinstance(each, list) and len(each) == len(data) for each in (data, named, shown)):
         # The JSON of a set has another order, so its items cannot be paired up.
         members = [*data] if outer_tag(data) in _SETS else [*map(_rekeyed, data, named, shown)]
@@ -197,12 +184,33 @@ def _rekeyed(data: Any, named: Any, shown: Any) -> Any:
     return tagged("", members, extra=None) if isinstance(members, dict) else members
 
 
+def _rekeyed_entries(
+    data: dict[str, Any], named: dict[str, Any], shown: dict[str, Any]
+) -> dict[str, Any]:
+    """Return the entries of `_rekeyed` for a value that is a dict in all three forms."""
+    # A dict such as `{7: "x"}` is stored with text keys, and has the original ones in its attribute `extra`. The two
+    # must keep matching, so only the values are converted here.
+    if getattr(data, "extra", None) is not None:
+        return {key: _rekeyed(it, named.get(key), shown.get(key)) for key, it in data.items()}
+    entries = {}
+    for name, (shown_key, item) in zip(named, shown.items(), strict=True):
+        if name in data:
+            entries[shown_key] = _rekeyed(data[name], named[name], item)
+        else:
+            # Only the JSON has this key, as for a computed field. It gets the value that was shown.
+            entries[shown_key] = EXACT_VALUES.encode(item)
+    excluded_from_json = {
+        key: it for key, it in data.items() if key not in named and key not in entries
+    }
+    return entries | excluded_from_json
+
+
 def _is_other_number(data: Any, shown: Any) -> bool:
     """Return whether a serializer shows a number in another unit, such as cents as euros."""
     with suppress(InvalidInput, Unreadable, ArithmeticError):
         return Decimal(str(EXACT_VALUES.read(data, Any))) - Decimal(str(shown)) != 0
     # The shown value is no plain number. Look for one amount in it, as in "5.00 EUR". A mask or a date has none.
-    amounts = re.findall(r"(?<!\S)\W?(\d+\.\d+)(?!\S)", shown) if isinstance(shown, str) else ()
+    amounts = _AMOUNT.findall(shown) if isinstance(shown, str) else ()
     return type(data) is int and len(amounts) == 1 and Decimal(amounts[0]) != data
 
 

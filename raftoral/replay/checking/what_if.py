@@ -195,11 +195,14 @@ def _changed_fields(old: Step, new: Step, names: Sequence[str]) -> Iterator[tupl
         yield from _leaves(was.close, now.close, " on close")
         yield from _leaves(not was.detached, not now.detached, " is awaited")
         yield from _arguments(was.input, now.input)
-    # The arguments of a run's end are its status and its value.
-    elif old.path == END and was[0] != now[0]:
-        yield "", old.text, new.text
     elif old.path == END:
-        yield from _leaves(was[1], now[1], "")
+        # An end has a status and a value. A continue-as-new has the status "restart", and the next input as its value.
+        old_status, old_value, *_ = was
+        new_status, new_value, *_ = now
+        if old_status != new_status:
+            yield "", old.text, new.text
+        else:
+            yield from _leaves(old_value, new_value, "")
     elif old.kind in ("compute", "ask"):
         yield from _changed_call(unpack_trusted(was), unpack_trusted(now), names)
     else:
@@ -278,15 +281,8 @@ class _Limits:
             return
         # The same step as the run's original code yields it. Only that code shows the options.
         own = self._own_steps().get(old.name)
-        if own and own.options and new.options:
-            for field, word in _OPTIONS.items():
-                before, now = getattr(own.options, field), getattr(new.options, field)
-                if before != now:
-                    # A retry policy is only reported as changed, without its values.
-                    if field == "policy":
-                        before = now = Absent
-                    what = f"{_name(new)} {word}"
-                    yield Difference(new.line, what, old.position, before, now, is_limit=True)
+        if own is not None:
+            yield from _changed_options(own, new, old.position)
         # Neither side has a limit.
         if new.limit is None and old.path not in self._timers:
             return
@@ -320,20 +316,41 @@ class _Limits:
         if limit is not None and limit.is_date:
             is_same = abs(timer.due - limit.millis) <= SETTLING_MS
             return limit if is_same else Limit(timer.due, is_date=True)
-        # The length was not recorded, so estimate it from when the timer's start was stored.
-        rest = timer.due - times[position]
-        if limit is not None and abs(limit.millis - rest) <= SETTLING_MS:
+        return self._estimated(new, timer.due - times[position])
+
+    def _estimated(self, new: Step, remaining_ms: int) -> Limit:
+        """Return the length of a timer that had ``remaining_ms`` to go when its start was committed.
+
+        Suppose that the code sleeps for 60 seconds, and the event was committed 0.3 seconds into the sleep. The history
+        then shows 59.7. So the limit of ``new`` counts as unchanged if it is within `SETTLING_MS` of that.
+        """
+        limit = new.limit
+        if limit is not None and abs(limit.millis - remaining_ms) <= SETTLING_MS:
             return limit
         first = self._events[0]
-        if limit and limit.millis > rest and isinstance(first, RunStarted) and first.generation:
-            # This is not the run's first history. An operator's retry stores the earlier timers again, with their old
-            # ends, so they look shorter than they were.
+        # An operator's retry gives a run a new history, with a `generation` above 0. It stores the earlier timers
+        # again, with their old due times, so they look shorter than they were. A longer limit then proves no change.
+        may_be_retried = isinstance(first, RunStarted) and bool(first.generation)
+        if limit is not None and limit.millis > remaining_ms and may_be_retried:
             self.why_unknown = (
                 f"{new.line}: a retry may have shortened the time limit of {_name(new)}"
             )
             return limit
         # Round to whole seconds.
-        return Limit(max(0, round(rest, -3)))
+        return Limit(max(0, round(remaining_ms, -3)))
+
+
+def _changed_options(own: Step, new: Step, position: int) -> Iterator[Difference]:
+    """Yield the `_OPTIONS` in which an activity's step differs between the run's ``own`` code and the ``new`` code."""
+    if not (own.options and new.options):
+        return
+    for field, word in _OPTIONS.items():
+        before, now = getattr(own.options, field), getattr(new.options, field)
+        if before != now:
+            # A retry policy is only reported as changed, without its values.
+            if field == "policy":
+                before = now = Absent
+            yield Difference(new.line, f"{_name(new)} {word}", position, before, now, is_limit=True)
 
 
 def _shown(limit: Limit | None) -> object:

@@ -16,7 +16,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.errors import RaftoralError, UsageError
 from raftoral.values import millis_of, millis_since_epoch, parse_span
@@ -31,19 +31,30 @@ if TYPE_CHECKING:
     from raftoral_repl.commands.table import Handler, Output
     from raftoral_repl.session import Move, Session
 
-# Move -> (forward aliases, reverse aliases, usage, help).
-_MOVES: Final[dict[Move, tuple[str, str, str, str]]] = {
-    "step": (
+
+class _Spelling(NamedTuple):
+    """How a move is typed and described. Aliases are separated by spaces."""
+
+    aliases: str
+    reverse_aliases: str
+    usage: str
+    help: str
+
+
+_MOVES: Final[dict[Move, _Spelling]] = {
+    "step": _Spelling(
         "s",
         "rs back",
         "[N]",
         "Go to the next statement, entering branches, functions and children.",
     ),
-    "next": ("n", "rn", "[N]", "Go to the next statement of this frame."),
-    "event": ("e", "re", "[N]", "Go to the next event of the history."),
-    "continue": ("c cont", "rc", "[N]", "Go to the next breakpoint, or to the end."),
-    "finish": ("r return", "rf", "", "Continue until this branch, function or child returns."),
-    "until": (
+    "next": _Spelling("n", "rn", "[N]", "Go to the next statement of this frame."),
+    "event": _Spelling("e", "re", "[N]", "Go to the next event of the history."),
+    "continue": _Spelling("c cont", "rc", "[N]", "Go to the next breakpoint, or to the end."),
+    "finish": _Spelling(
+        "r return", "rf", "", "Continue until this branch, function or child returns."
+    ),
+    "until": _Spelling(
         "",
         "ru",
         "[LINE]",
@@ -70,7 +81,9 @@ def _move_handler(move: Move, direction: int) -> Handler:
                     session.apply_update(view)
             except RaftoralError as error:
                 yield Line(f"{error}; showing the history as it was last fetched", "error")
-        for _ in range(1 if move == "until" else argument or 1):
+        # The argument of `until` is a line. That of the other moves is a count.
+        repetitions = 1 if move == "until" else argument or 1
+        for _ in range(repetitions):
             start = session.run.route, session.at
             session.move(move, direction, argument)
             # `step 5` ends early if it gets no further, or hits a breakpoint. `continue 5` goes on to the fifth
@@ -81,19 +94,19 @@ def _move_handler(move: Move, direction: int) -> Handler:
         yield from output.describe_stop(
             session, before if session.run.current is history_before else None
         )
-        if direction < 0 and session.at <= 1 and not session.run.route:
+        is_in_root = not session.run.route
+        if direction < 0 and is_in_root and session.at <= 1:
             yield Line("at the start of the run", "note")
 
     return run
 
 
-# Register each move, and then its reverse.
-for _how, (_short, _, _usage, _help) in _MOVES.items():
-    command(f"{_how} {_short}", _usage, _help)(_move_handler(_how, 1))
-for _how, (_, _short, _usage, _) in _MOVES.items():
-    command(f"reverse-{_how} {_short}", _usage, f"Like `{_how}`, but backwards.")(
-        _move_handler(_how, -1)
-    )
+# Register the forward moves, and then the reverse ones.
+for _move, _each in _MOVES.items():
+    command(f"{_move} {_each.aliases}", _each.usage, _each.help)(_move_handler(_move, 1))
+for _move, _each in _MOVES.items():
+    _names = f"reverse-{_move} {_each.reverse_aliases}"
+    command(_names, _each.usage, f"Like `{_move}`, but backwards.")(_move_handler(_move, -1))
 
 
 @command("run restart")
@@ -142,14 +155,13 @@ def _to_cause(session: Session) -> Output:
         if not (run.current.newest.has_ended or run.current.newest.trace.cause):
             yield from fetch_children(session, run.root)
         tree = [*run.current.tree(run.route)]
-        stopped = [route for route, each in tree if each.trace.bugs]
-        if not run.current.newest.has_ended:
-            stopped += [route for route, each in tree if each.is_held]
-        session.enter(
-            # The run's own error comes first, then a parked or held descendant.
-            newest if run.current.newest.trace.cause else [*stopped, newest][0],
-            session.at,
-        )
+        parked = [route for route, each in tree if each.trace.bugs]
+        # A run that has ended waits for no held step.
+        is_live = not run.current.newest.has_ended
+        held = [route for route, each in tree if each.is_held] if is_live else []
+        # The run's own error comes first, then a parked run of its tree, and then a held one.
+        candidates = [newest] if run.current.newest.trace.cause else [*parked, *held, newest]
+        session.enter(candidates[0], session.at)
         session.go(resolve_target(session, "cause"))
     # Then follow the error down, for as long as it has come from a child.
     while path := session.failed_child():
@@ -175,8 +187,10 @@ def resolve_target(session: Session, target: str) -> int:
                 "use `catch` to stop at handled errors"
             )
         return cause
-    if target in ("start", "end"):
-        return by_event[0 if target == "start" else -1]
+    if target == "start":
+        return by_event[0]
+    if target == "end":
+        return by_event[-1]
     # A name that the command `mark` has set.
     if target.startswith("'"):
         marked, route, at = session.run.marks.get(target[1:], (None, (), 0))
@@ -235,8 +249,10 @@ def _up(session: Session, _: str) -> Output:
         session.focus = caller
     elif route:
         # `child_stops` has the stop at which the parent has requested each child, by the path of that step.
-        parent = session.run.root.at(route[:-1]).trace
-        session.enter(route[:-1], parent.stops[parent.child_stops[route[-1]]].statement)
+        parent_route, path = route[:-1], route[-1]
+        parent = session.run.root.at(parent_route).trace
+        request = parent.stops[parent.child_stops[path]]
+        session.enter(parent_route, request.statement)
     else:
         raise UsageError("this is the outermost frame")
     yield from output.describe_stop(session)
