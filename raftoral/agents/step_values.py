@@ -66,8 +66,7 @@ def pack_arguments(args: Mapping[str, Any]) -> bytes:
     {"order": {"orderId": 7}}, "order": Order(order_id=7)}``.
     """
     stored = {name: EXACT_VALUES.encode(value, name) for name, value in args.items()}
-    # Each argument as raw data: first under its fields' names, and then under the keys that the approver saw. `other`
-    # has the arguments for which the two differ.
+    # Each argument as raw data: `data` has its fields' names, and `shown` the keys that the approver saw.
     data = {name: _without_classes(each) for name, each in stored.items()}
     shown = {name: _with_shown_keys(data[name], value) for name, value in args.items()}
     shown_otherwise = {
@@ -94,6 +93,7 @@ def read_arguments(function: Callable[..., Any], packed: bytes) -> dict[str, Any
         # The arguments do not match the signature, so their types are unknown. Either a decorator supplies the missing
         # ones, or the call will raise an error that says what is wrong.
         return {name: EXACT_VALUES.read(shown.get(name, it), Any) for name, it in stored.items()}
+    # `map_arguments` applies the lambda to each argument, with the name of its parameter.
     _, kwargs = map_arguments(function, (), forms, lambda each, name: _read(function, name, *each))
     return kwargs
 
@@ -115,6 +115,8 @@ def _read(function: Callable[..., Any], name: str, stored: Any, shown: Any) -> A
     except InvalidInput as error:
         # Keep only the path at the start of the message, since the rest may quote a field that must stay hidden.
         refusal = f"{str(error).partition(': ')[0]}: its value does not fit the declared type"
+    # The stored form was refused, as when the function declares another class than the tool. Try raw data. Each try may
+    # convert differently, but its result must still have the data that the approver saw.
     for form in _raw_forms(shown, _without_classes(stored)):
         with suppress(InvalidInput):
             value = read_argument(function, form, name)
@@ -128,7 +130,10 @@ def _read(function: Callable[..., Any], name: str, stored: Any, shown: Any) -> A
 
 
 def _raw_forms(*values: Any) -> Iterator[Any]:
-    """Yield the forms in which a declared type may accept each value: itself, its JSON, and that with 3 for 3.0."""
+    """Yield the forms in which a declared type may accept each value.
+
+    Those are the value itself; its JSON, in which a date is a text, for example; and that JSON with 3 in place of 3.0.
+    """
     for value in values:
         yield value
         yield (data := from_json(to_json(value)))
@@ -175,12 +180,13 @@ def _rekeyed(data: Any, named: Any, shown: Any) -> Any:
         # The JSON of a set has another order, so its items cannot be paired up.
         members = [*data] if outer_tag(data) in _SETS else [*map(_rekeyed, data, named, shown)]
     else:
-        # This is a scalar, or the JSON has another shape than the data. The data stays, with one exception. If a
-        # serializer has shown 500 cents as 5.00, then 5.00 is the amount that belongs to the shown key.
+        # This is a scalar, or the JSON has another shape than the data. The data stays, with one exception. Suppose
+        # that a serializer has shown `cents=500` as `"euros": 5.00`. Under the key `euros`, 500 would be a hundred
+        # times too much, so take the number that was shown.
         return EXACT_VALUES.encode(shown) if _is_other_number(data, shown) else data
     if isinstance(data, Tagged):
         return tagged(data.tag, members, data.extra)
-    # A map is stored with sorted keys, unless it has the empty tag.
+    # A plain map would be stored with sorted keys. The empty tag keeps the order in which they were shown.
     return tagged("", members, extra=None) if isinstance(members, dict) else members
 
 
@@ -207,9 +213,11 @@ def _rekeyed_entries(
 
 def _is_other_number(data: Any, shown: Any) -> bool:
     """Return whether a serializer shows a number in another unit, such as cents as euros."""
+    # `Decimal` raises an `ArithmeticError` if either side is no number.
     with suppress(InvalidInput, Unreadable, ArithmeticError):
         return Decimal(str(EXACT_VALUES.read(data, Any))) - Decimal(str(shown)) != 0
-    # The shown value is no plain number. Look for one amount in it, as in "5.00 EUR". A mask or a date has none.
+    # A whole number, such as 500 cents, may also be shown inside a text, as in "5.00 EUR". Look for exactly one amount
+    # there. A mask such as "****" has none, and nor has a date.
     amounts = _AMOUNT.findall(shown) if isinstance(shown, str) else ()
     return type(data) is int and len(amounts) == 1 and Decimal(amounts[0]) != data
 
@@ -223,11 +231,12 @@ def _has_data(value: Any, given: Any) -> bool:
 def _keeps(given: Any, got: Any) -> bool:
     """Return whether ``got`` still has the data of ``given``, from which it was read. Both are in the stored form."""
     given, got = _unwrapped(given), _unwrapped(got)
-    # An object of the same class was rebuilt without validators. Its fields differ only if the class has been edited.
+    # An object of the same class was rebuilt without running validators, so there is nothing to compare. A field could
+    # differ only because the class has been edited since, and that is accepted.
     if _is_record(given) and outer_tag(given) == outer_tag(got):
         return True
-    # An object of another class was built, and its validators may have changed the objects inside it. Without their
-    # classes, those do not take the shortcut above.
+    # An object of another class was built, so validators have run. They may have changed a nested object, such as an
+    # `Address` that keeps its class. Remove the classes, so that the shortcut above does not skip such an object.
     if _is_record(got):
         given = _without_classes(given)
     if isinstance(given, dict) and isinstance(got, dict):
@@ -278,6 +287,7 @@ def _is_same_scalar(given: Any, got: Any) -> bool:
     # Values that cannot be converted into each other are different.
     with suppress(InvalidInput, Unreadable, ValueError, ArithmeticError):
         old, new = EXACT_VALUES.read(given, Any), EXACT_VALUES.read(got, Any)
+        # Compare numbers by their digits first, so that the float 0.1 equals `Decimal("0.1")`.
         if isinstance(new, int | float | Decimal):
             return Decimal(str(old)) == Decimal(str(new)) or bool(old == new)
         if bytes in (type(old), type(new)):
@@ -294,8 +304,9 @@ def _is_record(stored: Any) -> bool:
 
 def _unwrapped(stored: Any) -> Any:
     """Return a stored value without the tags of enums and of classes that define their own stored form."""
-    # Stop at plain data, a standard type such as a tuple (`BUILTIN`), a container or time whose class cannot be
-    # restored (`FOREIGN`), or a record.
+    # Three kinds of tag stay: that of a standard type such as a tuple (`BUILTIN`), that of a container or time whose
+    # class cannot be restored (`FOREIGN`), and that of a record. Any other tag only wraps a value, such as the "red" of
+    # `Color.RED`.
     while outer_tag(stored)[:1] not in ("", BUILTIN, FOREIGN, RECORD):
         stored = remove_outer_tag(stored)
     return stored
@@ -310,13 +321,17 @@ def _without_classes(stored: Any) -> Any:
         members = [*map(_without_classes, stored)]
     else:
         return stored
+    # Only a record loses its tag. A set or a tuple stays one.
     if isinstance(stored, Tagged) and stored.tag[:1] != RECORD:
         return tagged(stored.tag, members, stored.extra)
     return members
 
 
 def agree(given: Any, converted: Any) -> bool:
-    """Return whether two JSON values are equal, apart from the fields that only one of them has."""
+    """Return whether two JSON values are equal, apart from the fields that only one of them has.
+
+    This is the simpler comparison, for arguments that have travelled as JSON (`raftoral.agents.json_arguments`).
+    """
     if isinstance(given, dict) and isinstance(converted, dict):
         return all(agree(given[key], converted[key]) for key in given.keys() & converted.keys())
     if isinstance(given, list) and isinstance(converted, list):
@@ -335,4 +350,5 @@ def _known_to_pydantic(value: Any) -> Any:
     layout = layout_of(type(value))
     if layout is None:
         return json.loads(to_json(EXACT_VALUES.encode(value)))
+    # `constants` are fixed entries that the class writes beside its fields, such as the tag of a msgspec struct.
     return layout.constants | layout.values_of(value)

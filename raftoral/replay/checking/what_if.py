@@ -13,6 +13,8 @@ the run, such as ``pages[7]/fetch``. Its ``name`` is the pair of that path and t
 path, and identifies it on both sides. ``text`` displays it. Its ``kind`` is a word such as ``compute`` for an activity,
 ``ask`` for a request to another run, or ``receive`` for a signal. The run's end is a step too, with the path `END`.
 
+A `Difference` names its *place* by the step and a suffix, as in ``pay.amount`` or ``pay activity``.
+
 `what_if` compares the steps' values, their order, and the responses to updates. `_Limits` compares their time limits.
 `raftoral.testing.preview` sums the results up over many runs.
 """
@@ -139,18 +141,22 @@ def what_if(past: Past, begin: Begin, parameters: Parameters, respond: Respond) 
         found += limits.compare(before, step)
     found += _moved(old, now.steps)
     found += _changed_responses(events, now)
+    # A bug has stopped the new code. `bugs` has one for each parallel branch that was stopped, and the first is
+    # reported.
     if now.bugs:
         description, _error = next(iter(now.bugs.values()))
         return WhatIf(Outcome.PARKS, found, description)
     # The code did not get to its end, and `stop` says why.
     if not now.ended:
         return WhatIf(Outcome.UNKNOWN, found, now.stop)
+    # The code has reached its end, so a recorded step that it has not yielded is really gone.
     taken = {step.name for step in now.steps}
     dropped = (step for name, step in old.items() if name not in taken and step.kind != CLOSED)
     found += (
         Difference(line="", what=f"{_name(each)} is no longer taken", position=each.position)
         for each in dropped
     )
+    # Nothing differs, but a time limit could not be compared. So the run cannot be counted as the same.
     if not found and limits.why_unknown:
         return WhatIf(Outcome.UNKNOWN, found, limits.why_unknown)
     return WhatIf(Outcome.DIFFERS if found else Outcome.SAME, found)
@@ -177,9 +183,11 @@ def _response(event: Any) -> Any:
 
 def _changed_values(old: Step, new: Step, parameters: Parameters) -> Iterator[Difference]:
     """Yield the differences between a recorded step and the code's step with the same name."""
-    # `WAIT` is a recorded timer, which does not show what kind of step has started it.
+    # A sleep and a wait for a signal with a timeout both start a timer. If the history has only that timer, the
+    # recorded step has the kind `WAIT`, which matches any kind.
     if old.kind not in (new.kind, WAIT):
         yield Difference(new.line, _name(new), old.position, old.text, new.text)
+    # `arguments` is None if the history does not show them, as for an activity that has only failed attempts.
     elif old.arguments is not None and old.arguments != new.arguments:
         for field, was, now in _changed_fields(old, new, parameters(new.call) if new.call else ()):
             yield Difference(new.line, _name(new) + field, old.position, was, now)
@@ -206,16 +214,19 @@ def _changed_fields(old: Step, new: Step, names: Sequence[str]) -> Iterator[tupl
     elif old.kind in ("compute", "ask"):
         yield from _changed_call(unpack_trusted(was), unpack_trusted(now), names)
     else:
+        # For a group of parallel branches, the arguments are the number of branches.
         yield from _leaves(was, now, " branches" if old.kind == "branches" else "")
 
 
 def _changed_call(old: Any, new: Any, names: Sequence[str]) -> Iterator[tuple[str, Any, Any]]:
+    """Like `_changed_fields`, for two unpacked calls. ``names`` are those of the positional parameters."""
     # A recorded call is `[activity, args, kwargs]`, or `[activity, digest, size]` if its arguments are long.
     old_activity, old_args, old_kwargs = old
     new_activity, new_args, new_kwargs = new
     if str(old_activity) != str(new_activity):
         yield " activity", str(old_activity), str(new_activity)
-    elif isinstance(old_args, str) or isinstance(new_args, str):  # A digest.
+    # A digest, which is a string, shows that the arguments differ, but not where.
+    elif isinstance(old_args, str) or isinstance(new_args, str):
         yield " has other arguments", Absent, Absent
     else:
         found = [*_arguments(old_args, new_args, names), *_arguments(old_kwargs, new_kwargs)]
@@ -243,11 +254,16 @@ def _leaves(old: Any, new: Any, at: str) -> Iterator[tuple[str, Any, Any]]:
         inner = [each for pair in zip(old, new, strict=True) for each in _leaves(*pair, f"{at}[]")]
     else:
         inner = []
+    # If no part is to blame, as when the lists have different lengths, report the whole value.
     yield from inner or [(at, old, new)]
 
 
 def _moved(old: dict[tuple[str, int], Step], new: list[Step]) -> Iterator[Difference]:
-    """Yield the first step of each branch that comes before one which it follows in the history."""
+    """Yield the first step of each branch that the new code takes too early.
+
+    If the history has `charge` and then `ship`, and the code ships first, that is `ship`. Steps of different parallel
+    branches have no fixed order, so each branch is compared on its own.
+    """
     common = [step for step in new if step.name in old and step.kind != CLOSED]
     for steps in steps_by_branch(common, branches_of(new)).values():
         positions = [old[step.name].position for step in steps]
@@ -258,7 +274,11 @@ def _moved(old: dict[tuple[str, int], Step], new: list[Step]) -> Iterator[Differ
 
 
 class _Limits:
-    """Compares the sleeps, timeouts and deadlines of one run, which are not among a step's ``arguments``."""
+    """Compares the sleeps, timeouts and deadlines of one run, which are not among a step's ``arguments``.
+
+    The old limits are exact if the run's *own* code, which has made the history, can still be replayed. Otherwise they
+    are derived from the times at which the recorded timers were due.
+    """
 
     def __init__(self, past: Past, events: Sequence[Event]) -> None:
         self._past = past
@@ -309,10 +329,12 @@ class _Limits:
             # step that has really waited shows that it had no limit.
             waited = times[self._last[old.path]] - times[old.position - 1]
             return limit if new.kind == "receive" and waited <= SETTLING_MS else None
+        # From here on the step had a timer, and `due` is when that was to fire.
         timer: Any = self._events[position]
         # For a `SleepUntil` or an unnamed `Sleep`, newer histories record the date or the length that the code gave.
         if limit is not None and (asked := getattr(timer, "asked", 0)):
             return Limit(asked, limit.is_date)
+        # The code sleeps until a date, which can be compared with the due time directly.
         if limit is not None and limit.is_date:
             is_same = abs(timer.due - limit.millis) <= SETTLING_MS
             return limit if is_same else Limit(timer.due, is_date=True)

@@ -8,7 +8,9 @@ A run and its children form a tree of histories, from ``session.run.root`` down 
 the sequence of step paths that leads there, such as ``("ship", "label")``. `NEXT` in a route leads to the same run's
 next history, after a continue-as-new, and ``newest`` is the last of those.
 
-A command yields its output. Its docstring is its help text, and `command` takes its name and aliases, and its usage.
+A *live* run is still going on in a cluster, and may get new events. A *frame* is a function call or a parallel branch.
+
+A command yields its output. Its docstring is its help text. `command` takes its name with aliases, and its usage.
 """
 
 from __future__ import annotations
@@ -74,7 +76,8 @@ def _move_handler(move: Move, direction: int) -> Handler:
     def run(session: Session, rest: str) -> Output:
         argument = parse_number(rest, "a line" if move == "until" else "a count") if rest else 0
         before, history_before = session.trace.stops[session.focus], session.run.current
-        # The move may reach the end of a live run, so first fetch its new events.
+        # A live run may have new events. Fetch them first if the move may need them: `continue` can run to the end, and
+        # any other move needs them when the user stands there already.
         if direction > 0 and session.is_live and (move == "continue" or session.stop.kind == "end"):
             try:
                 if (view := session.fetch_update()) is not None:
@@ -86,7 +89,7 @@ def _move_handler(move: Move, direction: int) -> Handler:
         for _ in range(repetitions):
             start = session.run.route, session.at
             session.move(move, direction, argument)
-            # `step 5` ends early if it gets no further, or hits a breakpoint. `continue 5` goes on to the fifth
+            # `step 5` ends early if it gets no further, or has `hit` a breakpoint. `continue 5` goes on to the fifth
             # breakpoint.
             if (session.run.route, session.at) == start or (session.hit and move != "continue"):
                 break
@@ -129,6 +132,7 @@ def _reverse_run(session: Session, _: str) -> Output:
 def _goto(session: Session, target: str) -> Output:
     """Go to an event by number, key or time (`+2h`, `2026-11-03T10:00`), to a line, or to what stopped the run."""
     before, history_before = session.stop, session.run.current
+    # A *mark* is a position that the user has named with `mark`. It may be in another history, so switch to that.
     if target[0] == "'" and target[1:] in session.run.marks:
         history, route, at = session.run.marks[target[1:]]
         session.switch(history, at, route)
@@ -144,14 +148,19 @@ def _goto(session: Session, target: str) -> Output:
 def _to_cause(session: Session) -> Output:
     """Go to what failed, parked, held or cancelled the run, descending into the children that it came from.
 
-    A bug *parks* a run, and a *held* step waits for an operator. A trace's ``cause`` is the stop that has raised the
-    error which ended or parked its run.
+    Suppose that an order has failed because its child `ship` has, and that one because its child `label` has. This goes
+    to the order's error, then to that of `ship`, and ends at the statement of `label` that has raised.
+
+    A run may also be stuck: a bug *parks* it, and a *held* step waits for an operator. A trace's ``cause`` is the stop
+    that has raised the error which ended or parked its run.
     """
     run = session.run
-    # First go to the cause in this run, unless the user already stands at an error that a child has caused.
+    # `failed_child` returns a child's path if the user stands at an error that came from that child. Otherwise first go
+    # to the cause in this run.
     if not session.failed_child():
         newest = run.root.newest_route(run.route)
-        # The run is live and has no error of its own, so the cause may be in a child.
+        # The run is live and has no error of its own, so it may be waiting for a child that is stuck. Fetch the
+        # children from the cluster.
         if not (run.current.newest.has_ended or run.current.newest.trace.cause):
             yield from fetch_children(session, run.root)
         tree = [*run.current.tree(run.route)]
@@ -171,6 +180,8 @@ def _to_cause(session: Session) -> Output:
             yield Line(str(error), "note")
             return
         session.enter(next(route for route, each in run.root.tree() if each is child))
+        # A child without an error of its own may have been cancelled or terminated (`interruption`). If it has neither,
+        # stay at the stop where it was entered.
         session.go(child.trace.cause or child.trace.interruption() or session.at)
 
 
@@ -181,6 +192,7 @@ def resolve_target(session: Session, target: str) -> int:
     # the end.
     by_event = [1, *trace.event_stops[1:], len(trace.stops) - 1]
     if target == "cause":
+        # `interruption` is the stop of a held step, or of the event that has cancelled or terminated the run.
         if (cause := trace.cause or trace.interruption()) is None:
             raise UsageError(
                 "this run has not failed, and is not held, cancelled or parked by a bug; "
@@ -191,7 +203,7 @@ def resolve_target(session: Session, target: str) -> int:
         return by_event[0]
     if target == "end":
         return by_event[-1]
-    # A name that the command `mark` has set.
+    # A mark. The result must be a stop of the current history, so a mark in another one is refused here.
     if target.startswith("'"):
         marked, route, at = session.run.marks.get(target[1:], (None, (), 0))
         if marked is not session.run.root or route != session.run.route:
@@ -200,7 +212,9 @@ def resolve_target(session: Session, target: str) -> int:
     if target.isdecimal():
         return by_event[parse_number(target, "a position", len(by_event))]
     if (timestamp := _parse_time(target, history.times[0])) is not None:
+        # `times` has the time of each event. Go to the first event at or after the timestamp, or else to the end.
         return by_event[min(bisect_left(history.times, timestamp), len(by_event) - 1)]
+    # What remains is a line (`:12` or `line 12`), or the name of a step, an activity or a function.
     stops = stops_at(trace, target.replace("line ", ":", 1))
     if not stops:
         raise UsageError(f"this history never reaches {target}")
@@ -228,6 +242,8 @@ def _mark(session: Session, name: str) -> Output:
 def _frame(session: Session, selector: str) -> Output:
     """Select one of the frames that `where` lists."""
     frames = session.frames()
+    # A frame's name may be a path such as `ship/label`, which `label` selects too. If no name matches, the selector
+    # must be a number.
     matches = [
         at for at in frames if f"/{session.trace.stops[at].frame.name}".endswith(f"/{selector}")
     ]
@@ -245,6 +261,7 @@ def _up(session: Session, _: str) -> Output:
     # The parent has called only the run's first history, so go back over each continue-as-new.
     while route[-1:] == (NEXT,):
         route = route[:-1]
+    # `caller` is the stop of the enclosing frame, or -1 in the outermost frame of a run.
     if (caller := session.trace.stops[session.focus].caller) >= 0:
         session.focus = caller
     elif route:
@@ -265,7 +282,9 @@ def _down(session: Session, _: str) -> Output:
     inner = [at for at in session.frames() if stops[at].frame.parent is stops[session.focus].frame]
     if inner:
         session.focus = inner[0]
+    # `child_calls` has the path of the child that each statement has started.
     elif path := session.trace.child_calls.get(stops[session.focus].statement):
+        # This adds the child's history to the tree, from the cluster if necessary, or raises if it has none.
         session.child(session.run.route, path)
         session.enter((*session.run.route, path))
     else:
