@@ -110,6 +110,11 @@ class _Outgoing:
     """The parts that were read from disk but are not acknowledged yet."""
 
     @property
+    def parts_read(self) -> int:
+        """How many parts have been taken from ``parts`` so far."""
+        return self.acknowledged + len(self.unacknowledged)
+
+    @property
     def is_current(self) -> bool:
         """Whether this node still leads the term in which the transfer started."""
         return self.group.raw.is_leader and self.group.raw.term == self.term
@@ -237,7 +242,7 @@ class Snapshots:
 
     def on_ack(self, sender: NodeId, frame: Frame) -> None:
         """Process an acknowledgement: send more parts, or finish the transfer and report it to the core."""
-        transfer, number, status = fields_of(frame, int, int, int)
+        transfer, received, status = fields_of(frame, int, int, int)
         if transfer == _ARRIVING:
             self._record_progress(sender)
         outgoing = self._outgoing.get(transfer)
@@ -248,15 +253,15 @@ class Snapshots:
             self._complete(transfer)
         elif status == _AckStatus.FAILED:
             self._abort(transfer)
-        # `number` is how many parts the receiver has. Ignore one that is outdated, or beyond what was sent.
-        elif 0 <= number - outgoing.acknowledged <= len(outgoing.unacknowledged):
-            if number > outgoing.acknowledged:
+        # `received` is how many parts the receiver has. Ignore one that is outdated, or beyond what was sent.
+        elif outgoing.acknowledged <= received <= outgoing.parts_read:
+            if received > outgoing.acknowledged:
                 self._record_progress(sender)
-            while outgoing.acknowledged < number:
+            while outgoing.acknowledged < received:
                 outgoing.acknowledged += 1
                 outgoing.unacknowledged.popleft()
             # After a gap, send everything again from the first missing part.
-            outgoing.sent = number if status == _AckStatus.GAP else max(outgoing.sent, number)
+            outgoing.sent = received if status == _AckStatus.GAP else max(outgoing.sent, received)
             self._pump(transfer)
         self._start_queued()
 
@@ -281,7 +286,7 @@ class Snapshots:
                 self._pause(transfer, outgoing.next_send_at - now)
                 return
             # All parts that were read have been sent, so read the next from the disk.
-            if outgoing.sent == outgoing.acknowledged + len(outgoing.unacknowledged):
+            if outgoing.sent == outgoing.parts_read:
                 part = next(outgoing.parts, None)
                 if part is None:
                     return
@@ -467,9 +472,8 @@ class Snapshots:
             self._catching_up = [
                 each for each in self._catching_up if _is_catching_up(each, now, stalled_before)
             ]
-        for gid in [
-            gid for gid, each in self._incoming.items() if each.progress_at < stalled_before
-        ]:
+        stalled = [gid for gid, each in self._incoming.items() if each.progress_at < stalled_before]
+        for gid in stalled:
             self._drop_incoming(gid)
 
     def close(self) -> None:

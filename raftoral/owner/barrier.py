@@ -80,9 +80,11 @@ class Barrier(NamedTuple):
     def sources(self, reader: Reader, run: Run, inlets: Iterable[Inlet]) -> Sources:
         """Return the sources that may have a message for one of these inlets."""
         found, has_outbox = Sources.NONE, self.has_outbox()
-        # `run.subscribes` says that the run subscribes to topics, and `inlet.outbox` that an outbox can send this
-        # signal.
-        for inlet in inlets if has_outbox or run.subscribes else ():
+        # There is no outbox, and the run subscribes to no topic.
+        if not (has_outbox or run.subscribes):
+            return found
+        for inlet in inlets:
+            # `inlet.outbox` says that this signal may come through the outbox.
             if inlet.outbox and has_outbox:
                 found |= Sources.OUTBOX
             may_be_event = inlet.kind == SIGNAL and run.subscribes
@@ -157,6 +159,6 @@ def earlier_at(
         return oldest is not None and oldest < arrival
 
     for inlet in sorted(inlets, key=lambda each: each.name):
-        if is_earlier(inlet) and all(any(map(is_earlier, each)) for each in inlet.beside):
+        if is_earlier(inlet) and all(any(map(is_earlier, wait)) for wait in inlet.beside):
             return inlet
     return None

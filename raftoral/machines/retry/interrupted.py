@@ -85,11 +85,7 @@ def reopen(events: Sequence[h.Event], cut: Cut, evidence: Evidence) -> tuple[Cut
     interrupted, repeatable = {*evidence.interrupted}, {*evidence.repeatable}
     ends = [e for e in events if isinstance(e, h.ActivityEnded) and e.path in interrupted]
     held = _held(events, need_verdicts(events, evidence))
-    # The code continues without waiting for the commit of some events (`LEAD_TO_STEPS`). For example, it opens two
-    # branches, a step starts in one, the stop is recorded, and only then is the opening. The retry must keep that
-    # opening, although it follows the stop. `evidence.unrecorded` has one item for each such event, so keep that many.
-    yielded = [at for at in cut.dropped if isinstance(events[at], LEAD_TO_STEPS)]
-    kept = {*cut.kept, *yielded[: len(evidence.unrecorded)]}
+    kept = {*cut.kept, *_yielded_before_stop(events, cut, evidence)}
     # Keep the events about a held step's attempts (`AttemptState`). Replaying them holds the step again.
     kept.update(
         at for at, e in enumerate(events) if isinstance(e, h.AttemptState) and e.path in held
@@ -108,6 +104,18 @@ def reopen(events: Sequence[h.Event], cut: Cut, evidence: Evidence) -> tuple[Cut
     # they have stored.
     stored = {each.path for each in ends if has_whole_result(each) or has_only_parts(each)}
     return cut, repeatable | held | children | stored
+
+
+def _yielded_before_stop(events: Sequence[h.Event], cut: Cut, evidence: Evidence) -> list[int]:
+    """Return the positions of the events that the code yielded before the stop, but that were recorded after it.
+
+    The code goes on without waiting for the commit of some kinds of event (`LEAD_TO_STEPS`). Suppose that it opens two
+    branches, a step starts in one, the stop is recorded, and only then is the opening. The step has run inside that
+    branch, so the retry must keep the opening.
+    """
+    candidates = [at for at in cut.dropped if isinstance(events[at], LEAD_TO_STEPS)]
+    # The replay reports one item in `unrecorded` for each such event. Any further candidates were yielded later.
+    return candidates[: len(evidence.unrecorded)]
 
 
 def _held(events: Sequence[h.Event], paths: Collection[str]) -> set[str]:

@@ -22,13 +22,17 @@ _EFFECTS: Final = (
 )
 """The classes whose objects need ``yield from``, as alternatives in a pattern."""
 
+_ADD_YIELD_FROM: Final = "to get the result of an effect or a helper, write `yield from` before it"
+
 
 def _naming(classes: str) -> str:
     """Return a pattern for the ways in which messages name one of these classes.
 
     For example: ``'Compute'``, ``not Compute``, ``Compute found`` or ``Compute.__format__``.
     """
-    return rf"""(['"`]|\b(not|type|got|a|an) )({classes})\b|\b({classes})( found| object|\.__format__)"""
+    before = r"""(['"`]|\b(not|type|got|a|an) )"""
+    after = r"( found| object|\.__format__)"
+    return rf"{before}({classes})\b|\b({classes}){after}"
 
 
 # Maps a pattern for an error's message to its advice. The first match counts.
@@ -74,7 +78,7 @@ _ADVICE: Final = {
     ),
     _naming("RunInfo"): "the run's id is its `.id`",
     _naming("TimedOut"): "the wait has timed out: test `is TIMED_OUT` first",
-    _naming(_EFFECTS): "to get the result of an effect or a helper, write `yield from` before it",
+    _naming(_EFFECTS): _ADD_YIELD_FROM,
 }
 
 
@@ -88,7 +92,7 @@ def advice_for(error: BaseException, message: str) -> str:
     fix = next(fixes, "")
     # This advice is that of the last pattern, which matches any message that names an effect. The mistake may as well
     # be a wrong keyword or option, so also list the valid ones. Do that too if no pattern has matched.
-    if fix.startswith("to get the result") or not fix:
+    if fix in (_ADD_YIELD_FROM, ""):
         return "; ".join(filter(None, [fix, _usage_of_effect(message)]))
     return fix
 
@@ -101,13 +105,15 @@ def _usage_of_effect(message: str) -> str:
     wrong_call = r"(?P<called>\w+)\.(?P<method>\w+)\(\) (got an unexpected|missing)"
     wrong_attribute = r"'(?P<lacking>\w+)' object has no attr"
     found = re.match(f"{wrong_call}|{wrong_attribute}", message)
-    kind = found and getattr(effects, found["called"] or found["lacking"], None)
-    if not (found and isinstance(kind, type) and issubclass(kind, effects.Effect)):
+    if found is None:
+        return ""
+    kind = getattr(effects, found["called"] or found["lacking"], None)
+    if not (isinstance(kind, type) and issubclass(kind, effects.Effect)):
         return ""
     # An effect's options, such as `.retry(...)`, are its public methods.
     options = [f"`.{name}(...)`" for name, _ in getmembers(kind, isfunction) if name[0] != "_"]
-    function = getattr(kind, found["method"] or "__init__", None)
-    listed = parameters_of(function) if isfunction(function) and found["method"] else ""
+    method = getattr(kind, found["method"], None) if found["method"] else None
+    parameters = parameters_of(method) if isfunction(method) else ""
     offered = f"The options of `{kind.__name__}` are {', '.join(options)}." if options else ""
-    text = f"{listed} {offered}".strip().removesuffix(".")
+    text = f"{parameters} {offered}".strip().removesuffix(".")
     return text[:1].lower() + text[1:]

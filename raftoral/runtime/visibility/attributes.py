@@ -38,11 +38,22 @@ if TYPE_CHECKING:
 FORMS_MAX: Final = 256
 """A list or map with more forms than this is not looked up in the index."""
 
+
+def _parse_money(text: str) -> Money:
+    """Read an amount that is followed by the three letters of its currency."""
+    amount, currency = text[:-3], text[-3:]
+    return Money(Decimal(amount), currency)
+
+
+def _parse_signed_duration(text: str) -> object:
+    return -parse_span(text[1:]) if text[:1] == "-" else parse_span(text)
+
+
 _PARSERS: Final[tuple[Callable[[str], object], ...]] = (
     Decimal,
     b64decode,
-    lambda text: Money(Decimal(text[:-3]), text[-3:]),
-    lambda text: -parse_span(text[1:]) if text[:1] == "-" else parse_span(text),
+    _parse_money,
+    _parse_signed_duration,
 )
 """Each tries to read a string as another type: a decimal, bytes, an amount with its currency, or a duration."""
 
@@ -69,14 +80,17 @@ class Attributes:
             # In an encrypted cluster, look for both the plain forms and their digests (`bare`), since a run may have
             # either. Runs from before encryption was enabled have plain values. And a checkpoint that the settings
             # exempt from encryption (`plain_cells`) is still encrypted if it was set before it became searchable.
-            self._indexed[path] = packed.union(() if sealer is None else map(sealer.bare, packed))
+            if sealer is not None:
+                packed |= {sealer.bare(form) for form in packed}
+            self._indexed[path] = packed
 
     def facets(self) -> list[bytes]:
         """Return the facets that together have all matching runs, or none if the index cannot serve the values."""
-        for path, forms in self._indexed.items():
-            # One checkpoint is enough to find the candidates. `match_stored` checks the others.
-            return sorted({search.facet(path, data) for data in forms})
-        return []
+        if not self._indexed:
+            return []
+        # One checkpoint is enough to find the candidates. `match_stored` checks the others.
+        path, forms = next(iter(self._indexed.items()))
+        return sorted({search.facet(path, data) for data in forms})
 
     def match_stored(self, cells: Mapping[str, bytes]) -> bool:
         """Return whether a run's packed checkpoints match, as far as that shows without decoding them."""
@@ -175,7 +189,8 @@ def with_trailing_zeros(number: Decimal) -> list[Decimal]:
     significant = "".join(map(str, digits)).rstrip("0")
     if not significant or len(significant) > EXACT.prec:
         raise InvalidInput("this number is not indexed")  # Zero has a form for each exponent.
-    exponent = int(exponent) + len(digits) - len(significant)
+    stripped_zeros = len(digits) - len(significant)
+    exponent = int(exponent) + stripped_zeros
     return [
         Decimal(f"{'-' * sign}{significant}{'0' * zeros}E{exponent - zeros}")
         for zeros in range(EXACT.prec - len(significant) + 1)

@@ -26,6 +26,9 @@ if TYPE_CHECKING:
 DEPTH_MAX: Final = 3
 """At this depth lists are empty and optional values are none, so that recursive types end."""
 
+_ENUM_DEPTH_MAX: Final = 2 * DEPTH_MAX
+"""An enum has no empty value, so it may go deeper. Beyond this depth its sample is None, which ends the recursion."""
+
 _RWF_SAMPLES: Final[dict[str, object]] = {
     "bool": True,
     "bytes": b"",
@@ -67,12 +70,13 @@ def sample_of_rwf(kind: types.Type, workflow: Body, depth: int = 0) -> object:
             return {}
         case types.OptionalType(item) if depth < DEPTH_MAX:
             return sample_of_rwf(item, workflow, depth + 1)
-        # An enum has no empty value, so it may go deeper. Prefer a case without fields, which ends the recursion. One
-        # with fields is stored as [name, fields].
-        case types.EnumType(name) if depth <= 2 * DEPTH_MAX:
+        case types.EnumType(name) if depth <= _ENUM_DEPTH_MAX:
             cases = workflow.definitions.known.enums[name].cases
+            # Prefer a case without fields, which needs no further samples.
             case_name = min(cases, key=lambda variant: bool(cases[variant].fields))
-            return [case_name, fields] if (fields := fields_of(cases[case_name])) else case_name
+            fields = fields_of(cases[case_name])
+            # A case with fields is stored as [name, fields], and one without as its name.
+            return [case_name, fields] if fields else case_name
         case types.RecordType() if shape := workflow.shape(kind):
             return fields_of(shape)
         case _:
@@ -88,7 +92,8 @@ def sample_of_python(kind: Any, names: Mapping[str, Any], depth: int = 0) -> str
     if origin in (Union, UnionType):
         if NoneType in arguments and depth >= DEPTH_MAX:
             return "None"
-        return sample_of_python(next(a for a in arguments if a is not NoneType), names, depth + 1)
+        first_choice = next(each for each in arguments if each is not NoneType)
+        return sample_of_python(first_choice, names, depth + 1)
     if not isinstance(origin, type):
         return "None"
     if origin in _PYTHON_SAMPLES:
@@ -104,14 +109,17 @@ def _sample_of_class(
     def inner(item: Any) -> str:
         return sample_of_python(item, names, depth + 1)
 
-    is_named = names.get(origin.__name__) is origin
+    is_in_scope = names.get(origin.__name__) is origin
     if issubclass(origin, Enum):
         member = next(iter(origin))
-        return f"{origin.__name__}.{member.name}" if is_named else repr(member.value)
+        return f"{origin.__name__}.{member.name}" if is_in_scope else repr(member.value)
     if fields := _fields(origin):
-        if is_named:
-            return f"{origin.__name__}({', '.join(f'{n}={inner(t)}' for n, t in fields.items())})"
-        return "{" + ", ".join(f'"{n}": {inner(t)}' for n, t in fields.items()) + "}"
+        samples = {name: inner(hint) for name, hint in fields.items()}
+        if is_in_scope:
+            keywords = ", ".join(f"{name}={sample}" for name, sample in samples.items())
+            return f"{origin.__name__}({keywords})"
+        entries = ", ".join(f'"{name}": {sample}' for name, sample in samples.items())
+        return "{" + entries + "}"
     if issubclass(origin, Mapping):
         return "{}"
     # A tuple of fixed length, unlike `tuple[int, ...]`.

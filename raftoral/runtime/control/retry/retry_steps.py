@@ -42,27 +42,33 @@ def repeated_steps(events: Sequence[Event], cut: truncation.Cut) -> list[RetrySt
     """Return the steps of a history that run again if the code reaches them, in the order of their first events."""
     # A step that was compensated is in no doubt any more.
     unknown = unknown_steps(events) - {*cut.undone}
-    # A *compensation* undoes a step after the run has failed. If one has failed too, the retry may keep all steps and
-    # only repeat such compensations. `cut.handled` then has those that must not run again.
     if cut.retries_compensations:
-        # Whether each step's compensation has succeeded. `UNDO` is the prefix of a compensation's path.
-        results = truncation.compensation_results(events)
-        failed = [
-            UNDO + path for path, ok in results.items() if not (ok or UNDO + path in cut.handled)
-        ]
+        failed = _compensations_to_repeat(events, cut)
         return [RetryStepView(path, "failed", unknown=path in unknown) for path in failed]
     children = {each.path: each.id for each in events if isinstance(each, ChildRequested)}
-    last_of_step, kept = {path_of(event): at for at, event in enumerate(events)}, {*cut.kept}
+    last_position = {path_of(event): at for at, event in enumerate(events)}
+    kept = {*cut.kept}
     steps = []
-    for path, at in last_of_step.items():
+    for path, at in last_position.items():
         is_kept = at in kept
-        # A step runs again if it has not ended. It may also do so if the retry drops the event that has ended it.
-        reason = _why_open(events[at]) or (None if is_kept else _why_repeated(events[at], at, cut))
+        # A step runs again if it has not ended.
+        reason = _why_open(events[at])
+        # It may also do so if the retry drops the event that has ended it.
+        if reason is None and not is_kept:
+            reason = _why_repeated(events[at], at, cut)
         # A dropped compensation is not listed, since the retried run may never need it.
-        if reason and (is_kept or not path.startswith(UNDO)):
+        is_dropped_compensation = not is_kept and path.startswith(UNDO)
+        if reason and not is_dropped_compensation:
             child = children.get(path, "")
             steps.append(RetryStepView(path, reason, child, unknown=path in unknown))
     return steps
+
+
+def _compensations_to_repeat(events: Sequence[Event], cut: truncation.Cut) -> list[str]:
+    """Return the paths of the failed compensations, except those that the retry leaves failed (``cut.handled``)."""
+    results = truncation.compensation_results(events)
+    failed = [UNDO + step for step, has_succeeded in results.items() if not has_succeeded]
+    return [path for path in failed if path not in cut.handled]
 
 
 def _why_open(last: Event) -> RetryReason | None:
@@ -70,9 +76,8 @@ def _why_open(last: Event) -> RetryReason | None:
     if isinstance(last, ChildRequested):
         # A detached child is not awaited. The run's end stops it, unless clean-up code has started it, or its policy is
         # to abandon it.
-        if last.detached and last.cleanup:
-            return None
-        return None if last.detached and last.close == "abandon" else "interrupted"
+        outlives_run = last.detached and (last.cleanup or last.close == "abandon")
+        return None if outlives_run else "interrupted"
     # Each of these events leaves its step open. In order, they are a failed attempt that did not end the step, the
     # start of an attempt, an activity's intermediate result, and a message to another run.
     return (
