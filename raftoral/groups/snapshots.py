@@ -10,7 +10,8 @@ and hold up every heartbeat behind it. A transfer is therefore a sequence of num
     n  END: the digest           -->  DONE, once it has replaced its state
 
 This module tracks transfers in both directions, and which log entries their receivers will need. The sender reads an
-*export*, a frozen view of the group's state. The receiver writes to an *importer*, beside its current state.
+*export*, a frozen view of the group's state. The receiver writes to an *importer*, beside its current state. The
+*core* (``Group.raw``) is the group's Raft state machine, which asks for a transfer and is told its outcome.
 
 - Chunks use a separate, *bulk* connection, and few are in flight. So they delay nothing else and use little memory.
 - Transfers are rate-limited, to leave most of the machine's capacity for commits.
@@ -18,8 +19,6 @@ This module tracks transfers in both directions, and which log entries their rec
 - A slow transfer is not a stalled one: while a part is arriving, the receiver reports that at every heartbeat.
 - A stalled transfer is aborted and its resources are released. The core is notified and starts a new one.
 - The receiver replaces its state only after verifying the digest, and notifies its core in the same call.
-
-The *core* is the group's Raft protocol state, ``Group.raw``.
 """
 
 from __future__ import annotations
@@ -54,12 +53,13 @@ if TYPE_CHECKING:
 WINDOW_PARTS: Final = 4
 """Maximum number of unacknowledged parts in flight, each at most 256 KiB."""
 OUTGOING_MAX: Final = 2
+"""How many transfers a node sends at a time."""
 INCOMING_MAX: Final = 4
-"""How many transfers a node sends, and how many it receives, at a time."""
+"""How many transfers a node receives at a time."""
 AHEAD_SECONDS: Final = 0.005
 """How far a transfer may run ahead of its rate limit. Timers cannot honour shorter pauses."""
 _SEND_ATTEMPTS: Final = 4
-"""How many times unacknowledged parts are sent before the transfer is aborted."""
+"""The stall timeout is divided into this many periods. After each silent one, unacknowledged parts are sent again."""
 _ARRIVING: Final = -1
 """The transfer number in an acknowledgement that only says that bytes are arriving."""
 
@@ -134,6 +134,7 @@ class _Incoming:
     importer: SnapshotImport
     progress_at: float
     received: int = 1
+    """Starts at 1, since the BEGIN part creates this record."""
 
 
 @dataclass(slots=True)
@@ -195,7 +196,8 @@ class Snapshots:
                     return
                 self._release(transfer)
         if len(self._outgoing) >= OUTGOING_MAX:
-            # Queue it: a joining node needs one snapshot per group, and a retry would wait for a heartbeat.
+            # A joining node needs one snapshot for each group. Queue this one, so that it starts when another ends. If
+            # it were reported as failed, the core would only try again after a heartbeat.
             self._queued[group.gid, message.to] = group, message
             return
         export = group.store.export()
@@ -243,6 +245,8 @@ class Snapshots:
     def on_ack(self, sender: NodeId, frame: Frame) -> None:
         """Process an acknowledgement: send more parts, or finish the transfer and report it to the core."""
         transfer, received, status = fields_of(frame, int, int, int)
+        # On a slow link, one part can take longer than the stall timeout. The receiver then sends these reports, which
+        # name no transfer, since it cannot read an incomplete part.
         if transfer == _ARRIVING:
             self._record_progress(sender)
         outgoing = self._outgoing.get(transfer)
@@ -253,14 +257,16 @@ class Snapshots:
             self._complete(transfer)
         elif status == _AckStatus.FAILED:
             self._abort(transfer)
-        # `received` is how many parts the receiver has. Ignore one that is outdated, or beyond what was sent.
+        # `received` is how many parts the receiver has. Ignore a count that is outdated, or that includes parts which
+        # cannot have been sent.
         elif outgoing.acknowledged <= received <= outgoing.parts_read:
             if received > outgoing.acknowledged:
                 self._record_progress(sender)
             while outgoing.acknowledged < received:
                 outgoing.acknowledged += 1
                 outgoing.unacknowledged.popleft()
-            # After a gap, send everything again from the first missing part.
+            # After a gap, send everything again from the first missing part. Otherwise skip what the receiver has:
+            # `sent` may have been set back for a repeat that turns out to be needless.
             outgoing.sent = received if status == _AckStatus.GAP else max(outgoing.sent, received)
             self._pump(transfer)
         self._start_queued()
@@ -278,7 +284,7 @@ class Snapshots:
         # The unacknowledged parts may have been lost with the previous connection, so send them again.
         if connection is not outgoing.connection:
             outgoing.connection, outgoing.sent = connection, outgoing.acknowledged
-        # The receiver may refuse the header, so no chunk is sent before it is acknowledged.
+        # The receiver may answer BEGIN with DONE or FAILED, so send no chunk before that part is acknowledged.
         window = WINDOW_PARTS if outgoing.acknowledged else 1
         while connection is not None and outgoing.sent < outgoing.acknowledged + window:
             now = self._monotonic()
@@ -300,6 +306,7 @@ class Snapshots:
                 return
             outgoing.sent += 1
             outgoing.sent_at = now
+            # Charge this part to the rate limit. Time in which nothing was sent earns no credit.
             outgoing.next_send_at = (
                 max(outgoing.next_send_at, now) + len(data) / self._bytes_per_second
             )
@@ -353,6 +360,7 @@ class Snapshots:
             # This node does not know the transfer, as after its restart or a stall. The sender must start anew.
             status = _AckStatus.FAILED
         incoming = self._incoming.get(group.gid)
+        # With DONE or FAILED there may be no transfer any more, and the sender ignores the count.
         received = incoming.received if incoming is not None else 0
         ack = Frame(Kind.SNAPSHOT_ACK, group.gid, [transfer, received, int(status)])
         self._transport.send(sender, ack)
@@ -380,7 +388,8 @@ class Snapshots:
             MessageType.SNAPSHOT, self._transport.local.node, sender, term, snapshot=Snapshot(meta)
         )
         if not group.raw.wants_snapshot(message):
-            group.raw.step(message)  # The core's response gives the leader our position.
+            # The core still gets the message, since its response tells the leader how far this node's log goes.
+            group.raw.step(message)
             return _AckStatus.DONE
         # A new transfer replaces any earlier one of this group.
         self._drop_incoming(group.gid)
@@ -488,10 +497,12 @@ class Snapshots:
 def _is_catching_up(receiver: _CatchUp, now: float, stalled_before: float) -> bool:
     """Update a receiver's progress, and return whether it is still catching up."""
     progress = receiver.group.raw.status().progress.get(receiver.to)
+    # `progress` is the leader's record of a follower. There is none if this node no longer leads, or the follower was
+    # removed.
     if progress is None:
         return False
-    # Appends in flight count as progress too, since they may be queued behind those of other groups. That cannot last
-    # for ever, because a lost connection clears them.
+    # The follower makes progress if its log has grown. Unanswered appends (`inflight`) count too, since they may only
+    # be queued behind those of other groups. That cannot last for ever, because a lost connection clears them.
     if progress.match > receiver.match or progress.inflight:
         receiver.match, receiver.progress_at = max(receiver.match, progress.match), now
     return receiver.match < receiver.goal and receiver.progress_at >= stalled_before

@@ -15,13 +15,14 @@ which can be in four places:
    message first (`raftoral.owner.mailboxes`).
 3. In the mailbox, while the rival is still busy with the steps before its wait (`raftoral.replay.rivalry`). The
    contender waits for those steps. A timer does not, since its purpose is to limit how long they take.
-4. Already read, by a rival that can end with it, but is still stopping the losers of an inner race. The contender waits
-   until they have stopped.
+4. Already read by a rival that has not ended yet. Suppose that the rival is itself a race, which the message has won,
+   and is still cancelling its losers. The contender waits until they have stopped.
 
 This module only answers whether a contender must wait; `raftoral.owner.advancing` delays it.
 
 An `Inlet` is a way by which a message reaches a branch, such as "the signal ``withdrawn``". An `Arrival` is a message's
-place in the order of all messages of its run, with its time in ``at``.
+place in the order of all messages of its run, with its time in ``at``. A message is a signal, an update (which gets a
+response), or the result of a *callback*, a step that someone outside completes.
 """
 
 from __future__ import annotations
@@ -88,8 +89,8 @@ class Barrier(NamedTuple):
             if inlet.outbox and has_outbox:
                 found |= Sources.OUTBOX
             may_be_event = inlet.kind == SIGNAL and run.subscribes
-            # A topic's event is delivered as a signal. If only parts of the name are known (`is_pattern`), it may be
-            # any topic's.
+            # A topic's event is delivered as a signal with the topic's name. If the code computes the name, only a
+            # pattern such as `withdraw-*` is known, and any topic is assumed to match.
             if may_be_event and (
                 inlet.is_pattern or subscriptions.has_topic(reader, run.id, inlet.name)
             ):
@@ -99,6 +100,7 @@ class Barrier(NamedTuple):
     def passed(self, run: Run, sources: Sources, times: Collection[int]) -> list[int]:
         """Return those ``times`` up to which the ``sources`` have delivered everything to the run."""
         passed = [*times]
+        # Each source is asked once, about the latest time that is left.
         if passed and Sources.OUTBOX in sources:
             until = self.clear_until(run, max(passed))
             passed = [at for at in passed if at <= until]
@@ -114,15 +116,17 @@ class Barrier(NamedTuple):
 
         The caller deals with older messages that rivals are already waiting for.
         """
-        # `rivals.open` are the inlets at which the rivals wait now, and `rivals.ahead` those that they have yet to
-        # reach.
+        # Place 3 of the module's list. `rivals.ahead` are the inlets that the rivals have yet to reach.
         if earlier_at(reader, run, replay, rivals.ahead, arrival):
             return Behind.STEP
+        # Place 4. `rivals.deciding` are the messages that they have read, and can end with.
         if mailboxes.any_before(reader, run, rivals.deciding, arrival.at):
             return Behind.STEP
-        # A rival is still subscribing to a topic, which may then deliver an earlier event.
+        # The rest is place 1. A rival that is still subscribing to a topic has yet to get the events that were
+        # published earlier.
         if rivals.is_subscribing:
             return Behind.DELIVERY
+        # `rivals.open` are the inlets at which the rivals already wait.
         sources = self.sources(reader, run, rivals.open | rivals.ahead)
         # A message that an early release has stored has no time (`at` is 0), so no source can be asked about it.
         if sources and arrival.at and not self.passed(run, sources, [time_before(run, arrival)]):
@@ -136,7 +140,7 @@ def time_before(run: Run, arrival: Arrival) -> int:
     The sources are asked about that time. If they were asked about the message's own time, an outbox that still lists
     this very message would make it wait for itself.
     """
-    # `clock_offset` converts from the time of the Raft log to the run's own clock.
+    # A message has the time of the Raft log. The run's own clock is behind that by `clock_offset`.
     return arrival.at - run.clock_offset - 1
 
 
@@ -146,18 +150,20 @@ def earlier_at(
     """Return one of the ``inlets`` that has a message from before ``arrival``, or None.
 
     A branch that waits for ``paid`` and ``packed`` in parallel ends only when it has both, so an earlier ``paid`` alone
-    would not have won the race. ``inlet.beside`` has the possible inlets of each such parallel wait. The inlet counts
-    only if each of those waits has an earlier message.
+    would not have won the race. The inlet therefore counts only if each of those waits has an earlier message.
+    ``inlet.beside`` has one item for each wait: the inlets of which any one would end it.
     """
 
     def is_earlier(inlet: Inlet) -> bool:
         end = replay.callbacks.ended.get(inlet.name) if inlet.kind == CALLBACK else None
         if end is not None:
-            # The callback's result is in the history already, and counts until the code has read it.
+            # This callback's result has gone into the history, and so is in no mailbox. A successful one counts as
+            # earlier until the code has read it.
             return end.ok and inlet.name not in replay.callbacks.read
         oldest = mailboxes.arrival_at(reader, run.id, inlet)
         return oldest is not None and oldest < arrival
 
+    # Sort, so that the result does not depend on the order of a set.
     for inlet in sorted(inlets, key=lambda each: each.name):
         if is_earlier(inlet) and all(any(map(is_earlier, wait)) for wait in inlet.beside):
             return inlet

@@ -1,12 +1,15 @@
 """Retries a run exactly as release 0.1.0 did, for a command that is still in the log when a node is upgraded.
 
-One member has applied the retry of order-7 before the upgrade, and another applies it afterwards. Both must end up with
-the same bytes (`raftoral.machines.legacy.entries`), so this code must never change. It differs from today's retry
-(`raftoral.machines.starts.retries`) in these ways:
+A retry gives an ended run a new *generation*: a copy of its history without the events from the failure on. The run
+continues from there, and so attempts the failed step again.
+
+Suppose that one member of a Raft group has applied the retry of order-7 before its upgrade, and another applies it
+afterwards. Both must store the same bytes, so the behaviour of this code must never change. It differs from the current
+retry (`raftoral.machines.starts.retries`) in these ways:
 
 - It goes back only to the last failure that equals the run's error, or else to the cancellation or the end.
-- The children that the run still awaits get new ids, and so start from the beginning.
-- Repeated steps get new idempotency keys: the number in those keys, `Run.key_generation`, is that of the new history.
+- The child runs that the run still awaits get new ids, and so start from the beginning.
+- Repeated steps get new idempotency keys, so another service does not recognize them as repeats.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ if TYPE_CHECKING:
 def retry(context: CommandContext, command: RetryRun) -> None:
     """Start the next *generation* (history) of a run that failed, was cancelled or was terminated."""
     run = get_run(context, command.run_id)
-    # The command is a duplicate, or the run cannot be retried.
+    # Another generation means that this retry has been applied already. A live or a completed run cannot be retried.
     if run.generation != command.generation or run.live or run.status == runs.COMPLETED:
         return
     # Refuse for now if the group has its maximum number of live runs.
@@ -47,22 +50,26 @@ def retry(context: CommandContext, command: RetryRun) -> None:
     for event in dropped:
         if isinstance(event, history.SignalReceived | history.UpdateAnswered):
             mail.restore(context.txn, run.id, event)
-    # Delete the run's keys that a retry does not keep, and the report of its end if the parent has yet to get it.
+    # Delete the entries of the key-value store that belong only to the old generation. If the run is a child, also
+    # withdraw the message that tells its parent of its end, in case that is still queued.
     transitions.clear_keys(context, Transition.RETRY, run)
     send_queue.drop(context.txn, run.end_message)
     generation = run.generation + 1
-    # The run gets a new *owner*, the node that executes it. The two lists of ``losses``, the times at which it has lost
-    # an owner, start empty. ``ended_age``, from which retention counts, stays as it was.
+    # Build the run's new record. The run gets an *owner*, the node that executes it, and forgets the times at which it
+    # has lost earlier owners.
+    # `key_generation` is a part of each idempotency key, so raising it changes them all. `ended_age`, from which the
+    # run's retention counts, is carried over, because release 0.1.0 stored it so.
     new = transitions.next_record(
         Transition.RETRY,
         run,
+        # A cancellation that is among the kept events still stands.
         cancel_asked=any(isinstance(event, CancelRequested) for event in events),
         owner_losses=(),
         planned_losses=(),
         **owners.owner_fields(context, owners.default_owner(context.txn, run.id), run.paused),
     )._replace(key_generation=generation, ended_age=run.ended_age)
-    # The requests of the children and callbacks that the kept events still await. Each such child is requested again,
-    # under an id with the new generation.
+    # `waiting` maps the path of each child or callback that the kept history still awaits to the event that has opened
+    # it. The loop writes the new generation into the first event, and requests each awaited child again under a new id.
     waiting = open_steps(events)
     for position, event in enumerate(events):
         if isinstance(event, history.RunStarted):
@@ -70,7 +77,8 @@ def retry(context: CommandContext, command: RetryRun) -> None:
         elif isinstance(event, history.ChildRequested) and waiting.get(event.path) is event:
             events[position] = request = event._replace(id=f"{run.id}/{generation}/{event.path}")
             children.request(context, new, request)
-    # Derive the run's other keys, such as its timers, from the new history, and store that.
+    # Recreate the timers, the callbacks and the search index from the new history. Then store it, with the present time
+    # for every event.
     generations.rebuild(context, new, events)
     generations.store_history(context, run, new, events, [context.now] * len(events))
 
@@ -83,10 +91,12 @@ def _split_at_failure(events: list[Event]) -> tuple[list[Event], list[Event]]:
     kept = [e for e in events[:position] if not (isinstance(e, attempts) and e.path == failed_path)]
     # The last event is the run's end.
     dropped = events[position:-1]
-    # A step at ``undo/...`` is a compensation. The kept history would show work as done that has been undone.
+    # A step whose path starts with `undo/` has undone an earlier step. Without its event, the history would show that
+    # earlier work as still done.
     if any(isinstance(e, ActivityEnded) and e.ok and e.path.startswith("undo/") for e in dropped):
         raise UsageError("a run that has compensated a step cannot be retried")
-    # A child or a callback that stays open would not send its result twice, so that result is kept.
+    # Suppose that a child was started before the failure, and reported its result after it. It will not report again,
+    # so keep that result. The same goes for a *callback*, a step that waits for a result from outside.
     waiting = open_steps(kept).keys() - {failed_path}
     kept += [e for e in dropped if isinstance(e, ChildEnded | CallbackEnded) and e.path in waiting]
     return kept, dropped
@@ -96,7 +106,8 @@ def _failed_step(events: list[Event]) -> tuple[str, int]:
     """Return the path of the step to repeat (empty for none), and the position from which events are dropped."""
     end, last = len(events) - 1, events[-1]
     assert isinstance(last, history.RunEnded), "the history of an ended run lacks RunEnded"
-    # A run that was stopped goes back to before its cancellation, or else to its end.
+    # A cancelled or terminated run has no failed step. Drop its events from the cancellation on, or only its end if
+    # there was none.
     if last.status != runs.FAILED:
         return "", next((at for at, e in enumerate(events) if isinstance(e, CancelRequested)), end)
     # Find the last step that has failed with the run's own error.
@@ -106,15 +117,17 @@ def _failed_step(events: list[Event]) -> tuple[str, int]:
             continue
         if _pack_failure(event.value) != _pack_failure(last.value):
             continue
-        # A callback waits for a result from whoever has its token. That token has been used, so go back to before the
-        # callback was opened.
+        # A callback's token takes one result, and has been used. Go back to before the callback was opened, so that the
+        # code opens it again.
         if isinstance(event, CallbackEnded):
             for at, other in enumerate(events):
                 if isinstance(other, history.CallbackOpened) and other.path == event.path:
                     return event.path, at
         return event.path, position
+    # No step has failed with that error, as when the code has raised it itself. Drop only the run's end.
     return "", end
 
 
 def _pack_failure(value: Value) -> bytes:
+    """Return a failure as bytes, by which two failures are compared."""
     return pack(value, floats=True, bytes_max=history.EVENT_BYTES_MAX)

@@ -11,8 +11,10 @@ So the retry goes back to the *stop*, the event with which the engine stopped th
 - A child that the run's end has *closed* (cancelled or terminated) is retried with its parent.
 
 There are three such stops: the history is full, the run has reached its time limit, or it is a child that its parent
-has closed. After a time limit, one refusal remains: a step of the run that must not be repeated is *in doubt*, which
-means that it may have done its work.
+has closed.
+
+An interrupted step is *in doubt* if it may have done its work. `need_verdicts` finds those that must not be repeated
+either. After a time limit, the caller does not go back to the stop until an operator has declared them not done.
 
 Only a replay knows which steps were in flight; it reports them as `Evidence`. `raftoral.machines.retry.plans` calls
 `reopen` on the `Cut`, which lists the events that the retry keeps and drops.
@@ -54,8 +56,8 @@ def stop_of(events: Sequence[h.Event], options: Options, *, is_overdue: bool = F
 
 def closed_children(events: Sequence[h.Event], stop: int) -> list[h.ChildRequested]:
     """Return the requests of the children that the run has cancelled or terminated from position ``stop`` on."""
-    # Leave out the children that were over before the stop, and those that ended by themselves. A child with the close
-    # policy `abandon` is never stopped by its parent.
+    # Leave out the children whose steps had ended before the stop (`closes_step`), and those that ended later without
+    # being stopped. A child with the close policy `abandon` is never stopped by its parent.
     ended = {each.path for each in events[:stop] if h.closes_step(each)}
     ended |= {each.path for each in events if isinstance(each, h.ChildEnded) and not each.stopped}
     return [
@@ -78,22 +80,23 @@ def need_verdicts(events: Sequence[h.Event], evidence: Evidence) -> set[str]:
 def reopen(events: Sequence[h.Event], cut: Cut, evidence: Evidence) -> tuple[Cut, set[str]]:
     """Return the cut with the interrupted steps left open, and the steps that the retry can safely continue.
 
-    The given ``cut`` drops the events from the stop on. The returned steps may have had an effect, but the retry must
-    not be refused because of them.
+    The given ``cut`` drops the events from the stop on. The steps are returned as paths. They may have had an effect,
+    but the retry must not be refused because of them.
     """
     # The paths of the steps that were in flight at the stop, and of those that may safely be attempted again.
     interrupted, repeatable = {*evidence.interrupted}, {*evidence.repeatable}
     ends = [e for e in events if isinstance(e, h.ActivityEnded) and e.path in interrupted]
     held = _held(events, need_verdicts(events, evidence))
     kept = {*cut.kept, *_yielded_before_stop(events, cut, evidence)}
-    # Keep the events about a held step's attempts (`AttemptState`). Replaying them holds the step again.
+    # Keep the events about a held step's attempts, even after the stop. Replaying them holds the step again.
     kept.update(
         at for at, e in enumerate(events) if isinstance(e, h.AttemptState) and e.path in held
     )
-    # The children whose requests are kept. Each one's own retry checks what that child has done.
+    # A child whose request is kept is no reason to refuse, since its own retry checks what it has done.
     children = {path_of(events[at]) for at in kept if isinstance(events[at], h.ChildRequested)}
-    # The retry repeats the recorded end of each step in `handled` or `pinned`. For an interrupted step that end is only
-    # the interruption, so take it out of both.
+    # `handled` and `pinned` name failed steps that are not attempted again: the first because the code has handled the
+    # failure, the second because an earlier retry has fixed their outcome. The failure of an interrupted step is only
+    # the interruption, and must not stand.
     cut = cut._replace(
         kept=sorted(kept),
         dropped=[at for at in cut.dropped if at not in kept],

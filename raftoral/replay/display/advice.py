@@ -2,7 +2,8 @@
 
 Workflow code forgets a ``yield from``, and computes ``Compute("price", quote, item) * 2``. Python only says
 "unsupported operand type(s) for *: 'Compute' and 'int'". `advice_for` matches such messages against patterns, and
-returns what to write instead.
+returns what to write instead. An *effect* is an object such as `Compute`, which describes a step, and does nothing
+until the code yields it. A *helper* is a generator that yields effects, and a *group* runs several of them at once.
 
 The advice is shown beside the message. The message itself must not change, since workflow code can read it.
 """
@@ -37,6 +38,8 @@ def _naming(classes: str) -> str:
 
 # Maps a pattern for an error's message to its advice. The first match counts.
 _ADVICE: Final = {
+    # The key was left out, as in `Compute(charge, order)`. Either an argument is then missing, or another object is
+    # checked as the key, and fails at `len` or `isprintable`.
     r"'(Activity|Workflow|Task|Compute|CallWorkflow|ReceiveSignal|Sleep|function|method)' has no len|'isprintable'|"
     r"(Compute|Workflow|Checkpoint|ForEach|Parallel|Race)\.__init__\(\) missing": (
         'an effect takes its key first, as in `Compute("key", function, ...)` or `Parallel("key", *branches)`'
@@ -45,18 +48,23 @@ _ADVICE: Final = {
         'the first argument is the number of attempts, as in `.retry(3, first="1s", longest="1m", never=Declined)`'
     ),
     r"the name of one, not <generator": 'pass the workflow and its arguments: `CallWorkflow("key", workflow, ...)`',
+    # The same check of a key has met a generator.
     r"'generator' has no len": "a group takes its key first, and a helper needs `yield from`",
     r"generator of effects, not (list|tuple)": "to pass several branches, write `*branches`",
     r"generator of effects, not dict": "to pass named branches, write `**branches`",
     r"'str' object has no attribute '(result|signal|cancel)'": (
         "`StartWorkflow` returns an id: use `RunRef(id)`, or `CallWorkflow` for the result"
     ),
+    # The code has `raise ContinueAsNew(...)`.
     r"must derive from BaseException": "an effect such as `ContinueAsNew` takes `yield from`, not `raise`",
+    # An activity or a workflow itself was used where a step or its result belongs.
     r"'Activity' object": 'a step is `yield from Compute("key", activity, ...)`',
     r"<workflow .* has no name|'Workflow' object": 'run a child with `yield from CallWorkflow("key", workflow, ...)`',
+    # A time was needed, and something else was given.
     r"'(datetime.date|str|datetime.timedelta)' object has no attribute 'tzinfo'": (
         "pass a `datetime` with a zone, such as `datetime.combine(day, time(9), UTC)`"
     ),
+    # A saga undoes its steps after a failure. It takes a helper, and is not used in a `with` statement.
     r"'Saga' object does not support the context|no `Saga` is around it": "write `yield from Saga(helper(...))`",
     r"Saga\.__init__\(\) missing|'Saga' object has no attribute": (
         'write `yield from Saga(helper(...))`, and in the helper `Compute("key", function, ...).compensate(undo, ...)`'
@@ -64,6 +72,7 @@ _ADVICE: Final = {
     r"object has no attribute '(timeout|retry|compensate)'": (
         "that is an option of `Compute`, before it is yielded; to limit another wait, `Race` it with a `Sleep`"
     ),
+    # These objects are what effects return. The code has mistaken one for the value inside it.
     _naming("Cell"): (
         "a checkpoint is a handle: read its `.value`, and change it with `yield from checkpoint.set(...)`"
     ),
@@ -85,13 +94,15 @@ _ADVICE: Final = {
 def advice_for(error: BaseException, message: str) -> str:
     """Return how to correct the code that has raised an error; empty if that is unknown."""
     is_ours = type(error).__module__.startswith("raftoral.")
-    # Only these errors can be about Raftoral's objects. A message that mentions `yield from` has its advice already.
+    # The patterns are meant for Raftoral's own errors, and for the two that Python raises about a misused object. A
+    # message that mentions `yield from` has its advice already.
     if not (is_ours or isinstance(error, TypeError | AttributeError)) or "yield from" in message:
         return ""
+    # A message can quote large values, so search only its start.
     fixes = (fix for pattern, fix in _ADVICE.items() if re.search(pattern, message[:500]))
     fix = next(fixes, "")
-    # This advice is that of the last pattern, which matches any message that names an effect. The mistake may as well
-    # be a wrong keyword or option, so also list the valid ones. Do that too if no pattern has matched.
+    # `Compute(...).retries(3)` also gives a message that names an effect, although no `yield from` is missing. So the
+    # general advice may be wrong, or no pattern may match. In both cases, add what the effect does accept.
     if fix in (_ADD_YIELD_FROM, ""):
         return "; ".join(filter(None, [fix, _usage_of_effect(message)]))
     return fix
@@ -115,5 +126,6 @@ def _usage_of_effect(message: str) -> str:
     method = getattr(kind, found["method"], None) if found["method"] else None
     parameters = parameters_of(method) if isfunction(method) else ""
     offered = f"The options of `{kind.__name__}` are {', '.join(options)}." if options else ""
+    # Advice is a clause, so it starts in lower case and has no final full stop.
     text = f"{parameters} {offered}".strip().removesuffix(".")
     return text[:1].lower() + text[1:]

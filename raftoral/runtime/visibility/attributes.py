@@ -10,7 +10,8 @@ up. The forms of 5 are 5, 5.0, ``Decimal("5.00")`` and so on. A string also stan
 as that string, so ``Decimal("1.50")`` is a form of "1.50". The same goes for times, amounts of money, durations and
 bytes. If there are too many forms to list, each run's value is decoded and compared instead.
 
-A *facet* is the part of the index that has the runs with one value.
+A listing uses `Attributes` in three steps. `facets` names the parts of the index to read: a *facet* has the runs with
+one value of one checkpoint. `match_stored` filters those runs by their bytes, and `match_values` by decoded values.
 """
 
 from __future__ import annotations
@@ -72,14 +73,15 @@ class Attributes:
         """The required values whose stored bytes cannot be enumerated; `match_values` compares them."""
         for path, data in sorted(cells.items()):
             given = unpack(data)
+            # `plain_cells` are the checkpoints that the settings exempt from encryption.
             is_encrypted = sealer is not None and path not in sealer.plain_cells
             if (forms := _forms(given, is_encrypted=is_encrypted)) is None:
                 self.unindexed[path] = given
                 continue
             packed = {data, *_pack_all(forms)}
-            # In an encrypted cluster, look for both the plain forms and their digests (`bare`), since a run may have
-            # either. Runs from before encryption was enabled have plain values. And a checkpoint that the settings
-            # exempt from encryption (`plain_cells`) is still encrypted if it was set before it became searchable.
+            # Even in an encrypted cluster, a run from before the encryption has plain values. So look for the plain
+            # forms and for their digests, which `bare` computes. An exempt checkpoint needs both too: a run may have
+            # stored it encrypted before it became searchable.
             if sealer is not None:
                 packed |= {sealer.bare(form) for form in packed}
             self._indexed[path] = packed
@@ -103,6 +105,7 @@ class Attributes:
     def match_values(self, values: Mapping[str, Any]) -> bool:
         """Return whether the decrypted checkpoints of a run that passed `match_stored` match."""
         return all(
+            # `flatten` turns a decoded value, which may be of the application's classes, into plain data.
             _is_form(flatten(values[path], packable=True), given)
             for path, given in self.unindexed.items()
         )
@@ -113,7 +116,8 @@ def _forms(given: Any, *, is_encrypted: bool) -> list[Any] | None:
     if isinstance(given, (list, dict)):
         items = given.values() if isinstance(given, dict) else given
         forms_of_items = [_forms(item, is_encrypted=is_encrypted) or [] for item in items]
-        # Each combination of the items' forms is one form. The product is 0 if an item cannot be enumerated.
+        # Each combination of the items' forms is one form: [1, 2] has [1, 2.0], [1.0, 2] and so on. An item with too
+        # many forms has an empty list here, which makes the product 0.
         if not 0 < prod(map(len, forms_of_items)) <= FORMS_MAX:
             return None
         if isinstance(given, dict):
@@ -122,8 +126,8 @@ def _forms(given: Any, *, is_encrypted: bool) -> list[Any] | None:
     forms = [given]
     if isinstance(given, str):
         if (instant := _parse_time(given)) is not None:
-            # The index has an unencrypted time in whole milliseconds, so that is one form. But the digest of an
-            # encrypted time also covers its microseconds, which would make too many forms.
+            # An unencrypted time is indexed in whole milliseconds, so it has one form beside the string. The digest of
+            # an encrypted time also covers its microseconds, which would give a thousand forms.
             return None if is_encrypted else [given, instant]
         for parse in _PARSERS:
             # A parser raises for a string that is not of its type. A parsed value is a form only if JSON responses
@@ -131,6 +135,7 @@ def _forms(given: Any, *, is_encrypted: bool) -> list[Any] | None:
             with suppress(ValueError, ArithmeticError, RaftoralError):
                 if to_json(parsed := parse(given)) == to_json(given):
                     forms.append(parsed)
+    # The exact type is tested, so that True does not match 1.
     elif type(given) in (int, float, Decimal):
         # A number with too many digits matches only as it was given.
         with suppress(InvalidInput):
@@ -173,8 +178,11 @@ def _equal_numbers(number: Decimal) -> list[Any]:
     if not number.is_finite():
         return []
     forms: list[Any] = [*with_trailing_zeros(number)]
+    # Add the float only if it prints as this very number, as 0.1 does.
     if Decimal(repr(float(number))) == number:
         forms.append(float(number))
+    # `adjusted` is the power of ten of the first digit. Test it first, so that 1e900000 is never turned into an
+    # integer.
     if number.adjusted() < EXACT.prec and number == int(number):
         forms.append(int(number))
     return forms
@@ -188,7 +196,8 @@ def with_trailing_zeros(number: Decimal) -> list[Decimal]:
     sign, digits, exponent = number.as_tuple()
     significant = "".join(map(str, digits)).rstrip("0")
     if not significant or len(significant) > EXACT.prec:
-        raise InvalidInput("this number is not indexed")  # Zero has a form for each exponent.
+        raise InvalidInput("this number is not indexed")
+    # Write the number without trailing zeros: 5.00, which is 500E-2, becomes 5E0. Then add the zeros one by one.
     stripped_zeros = len(digits) - len(significant)
     exponent = int(exponent) + stripped_zeros
     return [

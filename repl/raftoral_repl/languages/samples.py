@@ -1,7 +1,11 @@
 """Sample values of declared types, so that a hint can show a command that works as printed.
 
-For a step that returns `Payment`, the hint is then ``answer result = Payment(id="text", amount=1)``. There is one
-function for the types of `.rwf`, and one for those of Python. The caller validates the sample, so it may be a guess.
+In the REPL, the user types the results of a workflow's steps. For a step that returns `Payment`, the hint is
+``answer result = Payment(id="text", amount=1)``.
+
+`sample_of_rwf` returns a value for a type of `.rwf`, Raftoral's workflow language. `sample_of_python` returns source
+text for a Python type, and `sample_arguments` the arguments for sending a message of that type. Their ``names`` are the
+variables that the typed command can use. The caller validates the sample, so it may be a guess.
 """
 
 from __future__ import annotations
@@ -38,6 +42,7 @@ _RWF_SAMPLES: Final[dict[str, object]] = {
     "string": "text",
     "timestamp": instant_of(START_TIME),
 }
+# A UUID, a date, a time and a duration are written as strings, which are converted to the declared type.
 _PYTHON_SAMPLES: Final[dict[Any, str]] = {
     bool: "True",
     bytes: 'b""',
@@ -56,12 +61,14 @@ _PYTHON_SAMPLES: Final[dict[Any, str]] = {
 def sample_of_rwf(kind: types.Type, workflow: Body, depth: int = 0) -> object:
     """Return a value of a `.rwf` type. ``workflow`` is the checked workflow that defines its records and enums."""
 
+    # A `Shape` lists the fields of a record, or of one case of an enum.
     def fields_of(shape: Shape) -> dict[str, object]:
         return {n: sample_of_rwf(f.type, workflow, depth + 1) for n, f in shape.fields.items()}
 
     match kind:
         case types.Simple(name):
             return _RWF_SAMPLES.get(name)
+        # A type without a currency accepts any.
         case types.MoneyType(currency):
             return Money(Decimal(1), currency or "EUR")
         case types.ListType(item):
@@ -79,12 +86,15 @@ def sample_of_rwf(kind: types.Type, workflow: Body, depth: int = 0) -> object:
             return [case_name, fields] if fields else case_name
         case types.RecordType() if shape := workflow.shape(kind):
             return fields_of(shape)
+        # This includes an optional value or an enum that is nested too deeply.
         case _:
             return None
 
 
 def sample_of_python(kind: Any, names: Mapping[str, Any], depth: int = 0) -> str:
     """Return Python source for a value of a type. A class that is not in ``names`` is written as plain data."""
+    # Look through an alias, a `NewType` or an `Annotated`. Then split `list[int]` into the origin `list` and the
+    # arguments `(int,)`.
     kind = underlying_type(kind)
     origin, arguments = get_origin(kind) or kind, get_args(kind)
     if origin is Literal:
@@ -94,6 +104,7 @@ def sample_of_python(kind: Any, names: Mapping[str, Any], depth: int = 0) -> str
             return "None"
         first_choice = next(each for each in arguments if each is not NoneType)
         return sample_of_python(first_choice, names, depth + 1)
+    # This is no class, as with a type variable, so nothing is known about its values.
     if not isinstance(origin, type):
         return "None"
     if origin in _PYTHON_SAMPLES:
@@ -109,6 +120,7 @@ def _sample_of_class(
     def inner(item: Any) -> str:
         return sample_of_python(item, names, depth + 1)
 
+    # If the command cannot name the class, write an enum's member as its value, and an instance as a dict.
     is_in_scope = names.get(origin.__name__) is origin
     if issubclass(origin, Enum):
         member = next(iter(origin))
@@ -126,6 +138,7 @@ def _sample_of_class(
     if origin is tuple and arguments and ... not in arguments:
         comma = "," if len(arguments) == 1 else ""
         return f"({', '.join(map(inner, arguments))}{comma})"
+    # A list display also stands for a set, or for a tuple of any length.
     if issubclass(origin, Collection):
         return f"[{inner(arguments[0])}]" if arguments and depth < DEPTH_MAX else "[]"
     return "None"
@@ -136,11 +149,13 @@ def sample_arguments(kind: Any, names: Mapping[str, Any]) -> str:
     if fields := _fields(kind):
         return ", ".join(f"{n}={sample_of_python(t, names, depth=1)}" for n, t in fields.items())
     text = sample_of_python(kind, names)
+    # A message without a payload takes no argument.
     return "" if text == "None" else text
 
 
 def _fields(kind: Any) -> dict[str, Any]:
     """Return the types of a class's public fields by name; empty if it has none, or has a sample of its own."""
+    # `Money`, for example, is written as in that table, and not field by field.
     if kind in _PYTHON_SAMPLES or not (isinstance(kind, type) and has_fields(kind)):
         return {}
     return {

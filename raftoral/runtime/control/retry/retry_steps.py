@@ -11,6 +11,9 @@ into `RunView.retry_steps`, with a reason for each step:
     cleanup        it cleans up after one of the others, or ran because the run was ending
 
 A step is also marked as ``unknown`` if its earlier attempt may have taken effect.
+
+A step is named by its *path*. A *compensation* is a step that undoes another after a failure. Its path is that of the
+other step behind the prefix `UNDO`, as in ``undo/charge``.
 """
 
 from __future__ import annotations
@@ -40,11 +43,14 @@ if TYPE_CHECKING:
 
 def repeated_steps(events: Sequence[Event], cut: truncation.Cut) -> list[RetryStepView]:
     """Return the steps of a history that run again if the code reaches them, in the order of their first events."""
-    # A step that was compensated is in no doubt any more.
+    # Whatever a compensated step (`cut.undone`) may have done has been undone, so its outcome is no longer unknown.
     unknown = unknown_steps(events) - {*cut.undone}
+    # Suppose that an order has failed, and then its refund has failed too. Such a retry keeps every event, and only
+    # repeats the refund.
     if cut.retries_compensations:
         failed = _compensations_to_repeat(events, cut)
         return [RetryStepView(path, "failed", unknown=path in unknown) for path in failed]
+    # The id of each step's child run, if it has one.
     children = {each.path: each.id for each in events if isinstance(each, ChildRequested)}
     last_position = {path_of(event): at for at, event in enumerate(events)}
     kept = {*cut.kept}
@@ -74,8 +80,8 @@ def _compensations_to_repeat(events: Sequence[Event], cut: truncation.Cut) -> li
 def _why_open(last: Event) -> RetryReason | None:
     """Return a reason if a step's ``last`` event shows that the end of the run has interrupted it."""
     if isinstance(last, ChildRequested):
-        # A detached child is not awaited. The run's end stops it, unless clean-up code has started it, or its policy is
-        # to abandon it.
+        # The end of a run normally stops its children. A *detached* child, which the run does not await, goes on in two
+        # cases: clean-up code has started it, or its policy for that end (`close`) is to abandon it.
         outlives_run = last.detached and (last.cleanup or last.close == "abandon")
         return None if outlives_run else "interrupted"
     # Each of these events leaves its step open. In order, they are a failed attempt that did not end the step, the
@@ -95,7 +101,8 @@ def _why_repeated(last: Event, at: int, cut: truncation.Cut) -> RetryReason | No
     if path in cut.cleanup:
         return "cleanup"
     if isinstance(last, TimerFired):
-        # Any other timer has fired in the normal course of the run.
+        # `cut.causes` has the positions of the events that caused the run's end. Any other timer has fired in the
+        # normal course of the run, and is not listed.
         return "timeout" if at in cut.causes else None
     if is_failure(last):
         # A failure that the workflow's code has handled stands, and its step does not run again.
@@ -104,4 +111,5 @@ def _why_repeated(last: Event, at: int, cut: truncation.Cut) -> RetryReason | No
     is_partial = (
         isinstance(last, ActivityEnded) and recorded_outcome(last) is AttemptOutcome.PARTIAL
     )
+    # Any other step, such as one that has succeeded, ends as it did.
     return "interrupted" if is_partial or is_cancellation(last) else None
