@@ -26,11 +26,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from raftoral.machines.runs import callback_results, mail
 from raftoral.replay import rivalry
 from raftoral.replay.inlets import CALLBACK, SIGNAL, UPDATE
-from raftoral.replay.waits import (
-    CallbackWait,
-    SignalWait,
-    UpdateWait,
-)
+from raftoral.replay.waits import CallbackWait, SignalWait, UpdateWait
 
 if TYPE_CHECKING:
     from collections.abc import Container, Iterator, Sequence
@@ -127,9 +123,10 @@ def neighbours(replay: Replay, fired: Sequence[str]) -> Iterator[MessageWait]:
     # whether or not the group is a race.
     groups = {path.rpartition("/")[0].rpartition("/")[0] for path in fired}
     prefixes = tuple(f"{group}/" for group in groups if group)
-    for wait in replay.waits.values() if prefixes else ():
-        if isinstance(wait, SignalWait | UpdateWait) and wait.path.startswith(prefixes):
-            yield wait
+    if prefixes:
+        for wait in replay.waits.values():
+            if isinstance(wait, SignalWait | UpdateWait) and wait.path.startswith(prefixes):
+                yield wait
     yield from (wait for _, wait in rivals(replay, fired))
 
 
@@ -178,9 +175,10 @@ class Backlogs(dict[str, dict[str, _Backlog]]):
             # timer notes that range as its backlog, say messages 3 to 5. Later calls extend it to the new messages. The
             # call that finds `OPEN_TAKES` received, here 3 and 4, does so for the last time.
             backlogs = self.setdefault(path, {})
-            backlog = backlogs.get(name) or _Backlog(unread.start, unread.stop, True)
+            backlog = backlogs.get(name) or _Backlog(unread.start, unread.stop, is_open=True)
             if backlog.is_open:
-                is_open = unread.start < backlog.start + OPEN_TAKES
+                received = unread.start - backlog.start
+                is_open = received < OPEN_TAKES
                 backlogs[name] = backlog = _Backlog(backlog.start, unread.stop, is_open)
             # The timer yields as long as the oldest unread message belongs to its backlog.
             if unread.start < backlog.stop:

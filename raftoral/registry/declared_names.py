@@ -52,39 +52,55 @@ def names_of(registry: Registry) -> Names:
     # The declared types and all types inside them, such as those of their fields.
     parts = [*walk_types([kind for _, kind in declared], {})]
     name_sets = {*_union_sets(registry, parts, declared)}
-    # The enums by class name. `members_of` maps an enum's values to the names of its members. `enum_labels` gives the
-    # labels that identify the class, such as "@enum Plan" and "@module shop:Plan".
-    enums: dict[str, list[type]] = {}
-    for part in parts:
-        if issubclass(type(part), EnumType) and (members := members_of(part)):
-            enums.setdefault(part.__name__, []).append(part)
-            if len(members) > 1:
-                member_names = (f"{part.__name__}.{name}" for name in members.values())
-                name_sets.add(frozenset((*member_names, *enum_labels(part).values())))
-    for namesakes in enums.values():
-        # Two enums with the same class name are different things too, so their labels form a set.
-        if len(namesakes) > 1:
-            name_sets.add(
-                frozenset(label for each in namesakes for label in enum_labels(each).values())
-            )
-    # For each workflow, the members of the enums that its code uses.
-    by_workflow: dict[str, dict[str, Members]] = {}
-    for workflow in registry.declared_workflows():
-        own = by_workflow.setdefault(workflow.name, {})
-        # `Reach` is the lint's summary of a workflow's code. Its `models` are the classes that the workflow can
-        # encounter, by name.
-        models = dict(Reach.of(python_definition(workflow)).models)
-        # Skip a name that two enums have, since a stored value does not say which of them it belongs to.
-        own |= {
-            name: members_of(one)
-            for name, (one, *more) in enums.items()
-            if name in models and not more
-        }
+    enums = _enums_by_name(parts)
+    name_sets.update(_enum_sets(enums))
+    by_workflow = _members_by_workflow(registry, enums)
     # Each name set is stored as one string, with a name on each line.
     return Names(
         sorted("\n".join(sorted(names)) for names in name_sets),
         {name: pack_enums(own) for name, own in by_workflow.items() if own},
     )
+
+
+def _enums_by_name(parts: list[Any]) -> dict[str, list[type]]:
+    """Return the application's enums among ``parts``, by class name. Two modules may use the same name."""
+    enums: dict[str, list[type]] = {}
+    for part in parts:
+        # `members_of` maps an enum's values to the names of its members. It is empty for the standard library's enums.
+        if issubclass(type(part), EnumType) and members_of(part):
+            enums.setdefault(part.__name__, []).append(part)
+    return enums
+
+
+def _enum_sets(enums: dict[str, list[type]]) -> Iterator[frozenset[str]]:
+    """Yield a name set for the members of each enum, and one for each class name that several enums have.
+
+    A set says that its names are different things, so a single member or a single enum needs none.
+    """
+    for name, namesakes in enums.items():
+        for enum in namesakes:
+            if len(members := members_of(enum)) > 1:
+                member_names = (f"{name}.{member}" for member in members.values())
+                # The labels identify the class, such as "@enum Plan" and "@module shop:Plan".
+                yield frozenset((*member_names, *enum_labels(enum).values()))
+        if len(namesakes) > 1:
+            yield frozenset(label for enum in namesakes for label in enum_labels(enum).values())
+
+
+def _members_by_workflow(
+    registry: Registry, enums: dict[str, list[type]]
+) -> dict[str, dict[str, Members]]:
+    """Return for each workflow the members of the enums that it can encounter, by class name."""
+    by_workflow: dict[str, dict[str, Members]] = {}
+    for workflow in registry.declared_workflows():
+        own = by_workflow.setdefault(workflow.name, {})
+        # `Reach` summarizes a workflow's code. Its `models` are the classes that the workflow can encounter, by name.
+        models = dict(Reach.of(python_definition(workflow)).models)
+        for name, namesakes in enums.items():
+            # Skip a name that two enums have, since a stored value does not say which of them it belongs to.
+            if name in models and len(namesakes) == 1:
+                own[name] = members_of(namesakes[0])
+    return by_workflow
 
 
 def _union_sets(
@@ -102,7 +118,9 @@ def _union_sets(
         return
     places = {PLACES}
     for place, kind in declared:
-        for part in walk_types([kind], {}) if place else ():
+        if not place:
+            continue
+        for part in walk_types([kind], {}):
             if _is_of_application(part):
                 places.add(place)
             for names in _alternatives(part):
@@ -111,7 +129,7 @@ def _union_sets(
     # If the source does not show the types of all messages of a workflow, any union may be one of them.
     unknown = {
         WORKFLOW + name
-        for (name, _), each in registry.mailboxes.items()
+        for (name, _version), each in registry.mailboxes.items()
         if each.has_unknown_types()
     }
     yield from (names | own | unknown for names, own in labels.items())
@@ -133,7 +151,9 @@ def _alternatives(kind: Any) -> list[frozenset[str]]:
         for arm in typing.get_args(kind)
     ]
     names = frozenset[str]().union(*arms)
-    return [names] if sum(map(bool, arms)) > 1 and len(names) > 1 else []
+    arms_with_classes = sum(1 for arm in arms if arm)
+    # `Card | list[Card]` has two such arms, but only one name.
+    return [names] if arms_with_classes > 1 and len(names) > 1 else []
 
 
 def _declared_types(registry: Registry) -> Iterator[tuple[str, Any]]:
@@ -144,7 +164,8 @@ def _declared_types(registry: Registry) -> Iterator[tuple[str, Any]]:
     for workflow in registry.declared_workflows():
         for name, kind in resolve(workflow.function).hints.items():
             # A workflow's result is read by its parent, so its place is the one for all children.
-            yield CHILDREN if name == "return" else WORKFLOW + workflow.name, kind
+            place = CHILDREN if name == "return" else WORKFLOW + workflow.name
+            yield place, kind
         for kind in registry.mailboxes[workflow.name, workflow.version].types():
             yield WORKFLOW + workflow.name, kind
         # A step's function may also be unregistered, in the workflow's module.
@@ -154,10 +175,13 @@ def _declared_types(registry: Registry) -> Iterator[tuple[str, Any]]:
                 steps.append((each.name, each.function))
             elif type(each) is types.FunctionType and each.__globals__ is namespace:
                 steps.append((each.__qualname__, each))
-    # Each function once. A replay reads an activity's result but not its arguments, which thus have no place.
-    for (activity, _), function in {(name, id(each)): each for name, each in steps}.items():
+    # A function may have been found several times, as through two workflows of one module.
+    distinct = {(name, id(function)): (name, function) for name, function in steps}
+    for activity, function in distinct.values():
         for name, kind in resolve(function).hints.items():
-            yield ACTIVITY + activity if name == "return" else "", kind
+            # A replay reads an activity's result but not its arguments, which thus have no place.
+            place = ACTIVITY + activity if name == "return" else ""
+            yield place, kind
 
 
 def _is_of_application(kind: Any) -> bool:

@@ -21,6 +21,8 @@ from raftoral.system.textfiles import NotText, read_text
 _KEYS: Final = ("app", "workflows", "histories")
 _HEADER: Final = re.compile(r"^\W*tools?\W+raftoral\b", re.IGNORECASE | re.MULTILINE)
 """Finds the table's header, even a misspelt one, in a file that is not valid TOML."""
+_APP: Final = re.compile(r"(?P<file>.+\.py)(?P<colon_and_name>:\w+)?|\w+(\.\w+)*:\w+")
+"""The forms of ``app``: ``shop/app.py``, ``shop/app.py:registry`` or ``shop.app:registry``."""
 
 
 class Application(NamedTuple):
@@ -49,8 +51,9 @@ def find_application(start: Path | None = None) -> Application | None:
     cwd = start or Path.cwd()
     for depth, folder in enumerate((cwd, *cwd.parents)):
         if (folder / "pyproject.toml").is_file():
-            # A relative path, such as ../pyproject.toml, keeps the paths in messages short.
-            file = (folder if start else Path(*[".."] * depth)) / "pyproject.toml"
+            # From the current folder, use a relative path such as ../pyproject.toml, which keeps messages short.
+            relative = Path(*[".."] * depth)
+            file = (folder if start else relative) / "pyproject.toml"
             table = _read_table(file)
             return None if table is None else _validate(table, file)
     return None
@@ -71,7 +74,12 @@ def _read_table(file: Path) -> object:
         if not _HEADER.search(text):
             return None
         raise UsageError(f"{file} is not valid TOML: {error}") from None
-    # The tables of the first two levels, by dotted name.
+    return _find_table(document, file)
+
+
+def _find_table(document: dict[str, Any], file: Path) -> object:
+    """Return ``[tool.raftoral]`` from a parsed file, or None. Raises `UsageError` if its name seems misspelt."""
+    # The entries of the first two levels by dotted name, such as "tool" and "tool.raftoral".
     tables = dict(document)
     for name, table in document.items():
         if isinstance(table, dict):
@@ -90,7 +98,8 @@ def _validate(table: Any, file: Path) -> Application:
     where = f"[tool.raftoral] in {file}"
     if not isinstance(table, dict):
         raise UsageError(f"{where} must be one table, not a {type(table).__name__}")
-    for key in sorted(table.keys() - _KEYS):
+    if unknown := table.keys() - _KEYS:
+        key = min(unknown)
         hint = did_you_mean(key.lower(), _KEYS) or f"; its keys are {', '.join(_KEYS)}"
         raise UsageError(f"{where} has an unknown key {key!r:.60}{hint}")
     app = _app(table["app"], file.parent, f"`app` of {where}") if "app" in table else ""
@@ -107,14 +116,14 @@ def _validate(table: Any, file: Path) -> Application:
 
 def _app(value: object, folder: Path, label: str) -> str:
     """Return the value of ``app``. A file's path is joined to ``folder``. ``label`` names the key in messages."""
-    match = isinstance(value, str) and re.fullmatch(r"(.+\.py)(:\w+)?|\w+(\.\w+)*:\w+", value)
+    match = isinstance(value, str) and _APP.fullmatch(value)
     if not match:
         raise UsageError(
             f'{label} must be "MODULE:NAME" or "FILE.py", such as "shop.app:registry", not {value!r:.100}'
         )
-    whole, file, colon_and_name = match.group(0, 1, 2)
+    file, colon_and_name = match["file"], match["colon_and_name"]
     if not file:
-        return whole
+        return match.group()
     if not (path := _path(file, folder, label)).is_file():
         raise UsageError(f"{label} names {file!r}, which is not a file")
     return f"{path}{colon_and_name or ''}"

@@ -61,18 +61,24 @@ def in_queue(
         )
         return
     known = [each for each in (stated, registered and registered.limits, current) if each]
-    # Three options use keys. `per_key` limits how many calls of one key run at once, `rate_per_key` how often they
-    # start, and `fair` lets the keys take turns.
+    yield from _about_key(what, name, has_key, known)
+
+
+def _about_key(what: Queued, name: str, has_key: bool, known: list[Limits]) -> Iterator[str]:
+    """Yield a warning if a call lacks a key that the queue needs, or has one that the queue does not use.
+
+    Three options use keys. ``per_key`` limits how many calls of one key run at once, ``rate_per_key`` how often they
+    start, and ``fair`` lets the keys take turns. An option counts if any of the ``known`` limits has it.
+    """
     has_per_key = any(each.per_key != NO_LIMIT for each in known)
     has_key_rate = any(each.has_key_rate for each in known)
+    uses_keys = has_per_key or has_key_rate or any(each.fair for each in known)
     if has_per_key and not has_key:
         yield f"`per_key` of queue {name} does not limit a {what} without a key; {_WHERE_KEYS_GO[what]}"
     elif has_key_rate and not has_key:
         yield f"each {what} without a key shares one `rate_per_key` of queue {name}; {_WHERE_KEYS_GO[what]}"
-    # The call has a key, but no known option of the queue uses keys.
-    elif (
-        has_key and known and not (has_per_key or has_key_rate or any(each.fair for each in known))
-    ):
+    # If no limits are known, the queue may well use the key.
+    elif has_key and known and not uses_keys:
         advice = "give the queue `per_key`, `rate_per_key` or `fair`"
         if any(each.rate != NO_LIMIT for each in known):
             advice = "its `rate` covers all keys together. For a rate of each key, give it `rate_per_key`"

@@ -50,15 +50,20 @@ class Unregistered:
             if issubclass(kind, Workflow):
                 self.workflows.append(value)
             elif kind is Activity and _has_result(value.function):
-                listed = registry.activities.get(value.name)
-                # The step's own function decides the type of its result, even if another one is registered by that
-                # name.
-                if listed is None or _unbound(listed.function) is not _unbound(value.function):
-                    self.functions.append((value.name, value.function))
-                if listed is None and not value.remote:
-                    self.activities.append(value.name)
+                self._add_activity(value, registry)
             elif kind is FunctionType and _may_be_activity(value):
                 self.functions.append((value.__qualname__, value))
+
+    def _add_activity(self, activity: Activity[Any, Any], registry: Registry) -> None:
+        """Add an activity that a workflow names, unless the registry has this very function."""
+        listed = registry.activities.get(activity.name)
+        # The registry may have another function under the same name. A replay still takes the result's type from the
+        # function that the step names, so that one counts as unregistered.
+        if listed is None or _unbound(listed.function) is not _unbound(activity.function):
+            self.functions.append((activity.name, activity.function))
+        # A remote activity is executed by another application, so its absence is no mistake.
+        if listed is None and not activity.remote:
+            self.activities.append(activity.name)
 
     def types_digest(self) -> str:
         """Return a digest of the annotations of ``functions`` that is the same in every process."""
@@ -111,10 +116,11 @@ def refuse_namesake(registry: Registry, workflow: Workflow[Any, Any]) -> None:
     if type(workflow) is Topic:
         return  # All topics have the same code.
     at, used = location_of(workflow), location_of(registered)
-    modules = [unwrap(each.function).__globals__ for each in (workflow, registered)]
+    own_globals = unwrap(workflow.function).__globals__
+    registered_globals = unwrap(registered.function).__globals__
     # A script that is also imported is loaded twice, as `__main__` and under its own name. The two functions then have
     # the same location, but different globals, and are the same code.
-    if at == used and modules[0] is not modules[1]:
+    if at == used and own_globals is not registered_globals:
         return
     # The user can permit this with a comment at either function, as `how_to_allow` describes.
     if not any(slips.is_allowed(each, slips.CODE) for each in (at, used)):

@@ -170,7 +170,7 @@ class LostRuns:
             exact = ", HEX(run_id)" if self._database.vendor == MYSQL else ""
             sql = f"SELECT DISTINCT run_id{exact} FROM {{results}} WHERE {_IN_PERIOD}"
             found = self._database.execute(sql, **self._period).rows
-            run_ids = (text.unescaped(each[0]) for each in found)
+            run_ids = (text.unescaped(run_id) for run_id, *_ in found)
             table = _tables[name] = _Table(self._lost.since, dict.fromkeys(run_ids))
         return table
 
@@ -221,12 +221,12 @@ class LostRuns:
                 each for each in rows if not self._has_own_key(each, self._context.generation)
             )
             # Choose the row that gets the special key: the newest committed one, if there is one.
-            last = sorted(others, key=attrgetter("is_committed"))[-1]
+            chosen = sorted(others, key=attrgetter("is_committed"))[-1]
             key = "`key`" if self._database.vendor == MYSQL else "key"
             reason += (
                 ". If it is the same work, this gives it all their results: "
                 f"UPDATE {self._database.table('results')} SET {key} = '{self._same_work_key()}' "
-                f"WHERE {key} = '{last.key}'"
+                f"WHERE {key} = '{chosen.key}'"
             )
         elif rows:
             reason += ". If other branches had yet to reach their rows, just resume it again"
@@ -240,22 +240,28 @@ class LostRuns:
         """
         has_rows = self._context.run_id in self._read_ids().runs
         rows = self._repeated_rows(self._read_rows() if has_rows else [])
-        for key, row in sorted(self._key_changes(rows).items()) if self._is_confirmed(rows) else ():
-            # Only a part's own transaction can compute that part's key, so the parts take their rows one by one. The
-            # row with the special key must keep it until its own part comes, or that part would find no confirmation.
-            if (
-                self._context.part
-                and row.key == self._same_work_key()
-                and not self._is_same_call(row)
-            ):
-                continue
-            # Leave the lost row alone if this run has a row under that key already.
-            if not self._database.execute(
-                "SELECT 1 FROM {results} WHERE {key} = :key", key=key
-            ).rows:
-                sql = "UPDATE {results} SET {key} = :key1 WHERE {key} = :key2"
-                self._database.execute(sql, key1=key, key2=row.key)
+        changes = self._key_changes(rows) if self._is_confirmed(rows) else {}
+        for key, row in sorted(changes.items()):
+            if not self._is_confirmation_of_other_part(row):
+                self._change_key(row, key)
         self.must_take_rows, self._has_taken_rows = False, True
+
+    def _is_confirmation_of_other_part(self, row: _LostRow) -> bool:
+        """Return whether this transaction is a part, and ``row`` has the special key but is from another call.
+
+        Only a part's own transaction can compute that part's key, so the parts take their rows one by one. The row with
+        the special key must keep it until its own part comes, or that part would find no confirmation.
+        """
+        if not self._context.part:
+            return False
+        return row.key == self._same_work_key() and not self._is_same_call(row)
+
+    def _change_key(self, row: _LostRow, key: str) -> None:
+        """Give a lost row a new key, unless this run has a row under that key already."""
+        existing = self._database.execute("SELECT 1 FROM {results} WHERE {key} = :key", key=key)
+        if not existing.rows:
+            sql = "UPDATE {results} SET {key} = :key1 WHERE {key} = :key2"
+            self._database.execute(sql, key1=key, key2=row.key)
 
     def _same_work_key(self) -> str:
         """Return the key that an operator gives to one lost row, to confirm that this run repeats the lost one."""
@@ -282,13 +288,11 @@ class LostRuns:
 
     def _key_changes(self, rows: list[_LostRow]) -> dict[str, _LostRow]:
         """Return the `_repeated_rows` that lack this run's keys, by those keys."""
-        path, ours = self._context.path, self._context.generation
+        generation = self._context.generation
         changes: dict[str, _LostRow] = {}
-        taken = {each.step for each in rows if self._has_own_key(each, ours)}
+        taken = {each.step for each in rows if self._has_own_key(each, generation)}
         # Several rows may belong to one step, and only one can get its key. Prefer the row of the same call.
-        for each in sorted(
-            rows, key=lambda row: (self._is_same_call(row), row.step == path), reverse=True
-        ):
+        for each in sorted(rows, key=self._is_same_call, reverse=True):
             if each.step not in taken:
-                changes.setdefault(self._stored(self._own_key(each.step, ours)), each)
+                changes.setdefault(self._stored(self._own_key(each.step, generation)), each)
         return changes

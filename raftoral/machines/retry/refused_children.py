@@ -47,7 +47,8 @@ def drop_requests(events: Sequence[Event], cut: Cut, never_started: Collection[s
     # The retry does not attempt a `handled` step again, and a `pinned` one must end as it did before, even if its
     # arguments change. So the requests of both stay.
     refused = {*never_started} - {*cut.handled, *cut.pinned}
-    if refused.isdisjoint(path_of(events[at]) for at in cut.causes):
+    has_caused_end = any(path_of(events[at]) in refused for at in cut.causes)
+    if not has_caused_end:
         return cut
     first_dropped = min(cut.dropped)
     # The cut also keeps some events after that position: the results of children and callbacks, which would not be sent
@@ -68,13 +69,15 @@ def drop_requests(events: Sequence[Event], cut: Cut, never_started: Collection[s
 
 def kept_request(events: Sequence[Event], cut: Cut) -> int | None:
     """Return the position of the first kept request whose step is attempted again after one of `START_ERRORS`."""
-    failed = {
+    dropped = (events[at] for at in cut.dropped)
+    refused = {
         end.path
-        for end in map(events.__getitem__, cut.dropped)
+        for end in dropped
         if isinstance(end, ChildEnded) and failure_name(end) in START_ERRORS
-    }.difference(cut.handled)
+    }
+    repeated = refused.difference(cut.handled)
     requests = (at for at in cut.kept if isinstance(events[at], ChildRequested))
-    return next((at for at in requests if path_of(events[at]) in failed), None)
+    return next((at for at in requests if path_of(events[at]) in repeated), None)
 
 
 def awaited_start(events: Sequence[Event], cut: Cut) -> int | None:

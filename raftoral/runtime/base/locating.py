@@ -227,9 +227,12 @@ class Locator:
         routing.check_here([group])
         state = routing.state(group)
         staying = {each for each in run_ids if not heirs.has_left(state, each)}
-        needs_barrier = confirm != Confirm.NEVER and any(
-            confirm == Confirm.ALWAYS or runs.find(state, each) is None for each in staying
-        )
+        if confirm == Confirm.NEVER:
+            needs_barrier = False
+        elif confirm == Confirm.ALWAYS:
+            needs_barrier = bool(staying)
+        else:
+            needs_barrier = any(runs.find(state, each) is None for each in staying)
         if needs_barrier:
             await routing.barrier(group)
             staying = {each for each in staying if not heirs.has_left(routing.state(group), each)}
