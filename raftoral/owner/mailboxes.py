@@ -8,14 +8,15 @@ blocked on. The *rivals* of a timer are the waits for a message in the other bra
 
 - Of several messages, the one that arrived first is taken first (`by_arrival`).
 - A due timer yields to its *backlog*: its rivals' messages that were in the log when it became due (`Backlogs`).
-- A message may still reach the log just before the timer's event. So that proposal names the mailboxes that must be
-  empty, and is refused otherwise (`Backlogs.must_be_empty`).
+- A message may still reach the Raft log between the node's decision to fire a timer and the entry that records it. So
+  that entry names the mailboxes that must be empty, and is refused otherwise (`Backlogs.must_be_empty`).
 
 The time limit of a signal or a callback counts as a timer. ``replay.waits`` has the run's waits by their *paths*, such
 as ``race/pay/paid``, and ``fired`` has the paths of the due timers, whose events are not committed yet.
 
-An `Inlet` is the kind and the name of a message that a branch waits for, now or later. `raftoral.owner.barrier` waits
-for the messages that have not arrived.
+An `Inlet` is the kind and the name of a message that a branch waits for, now or later. An `Arrival` is a message's
+place in the order of all messages of its run. A *callback* is a step whose result someone outside sends. The messages
+that have not arrived yet are the subject of `raftoral.owner.barrier`.
 """
 
 from __future__ import annotations
@@ -79,9 +80,12 @@ def arrival_at(reader: Reader, run_id: RunId, inlet: Inlet) -> mail.Arrival | No
 
 def has_earlier(reader: Reader, run: Run, replay: Replay, than: mail.Arrival) -> bool:
     """Return whether a run may have any unread message from before an arrival."""
+    # A callback's result may be in the history already, without the code having read it. It is not compared, and counts
+    # as earlier.
     if any(path not in replay.callbacks.read for path in replay.callbacks.ended):
         return True
     callbacks = (wait for wait in replay.waits.values() if type(wait) is CallbackWait)
+    # The oldest signal or update in any mailbox, and the result of each callback that the code waits for.
     unread = [
         mail.oldest_unread(reader, run),
         *(arrival(reader, run.id, each) for each in callbacks),
@@ -90,9 +94,9 @@ def has_earlier(reader: Reader, run: Run, replay: Replay, than: mail.Arrival) ->
 
 
 def any_before(reader: Reader, run: Run, messages: Messages, at: int) -> bool:
-    """Return whether one of some messages that a run has read may have been acknowledged by the log time ``at``."""
+    """Return whether any of these messages, which the run has read, may have been acknowledged at or before ``at``."""
     kinds = {SIGNAL: mail.SIGNAL, UPDATE: mail.UPDATE}
-    # A callback's result keeps no such time once it is read, so it counts as earlier.
+    # `at` is a time of the Raft log. A callback's result keeps no such time once it is read, so it counts as earlier.
     return any(
         each.kind == CALLBACK
         or mail.acknowledged_at(reader, run.id, kinds[each.kind], each.id) <= at
@@ -113,14 +117,16 @@ def by_arrival(reader: Reader, run_id: RunId, waits: list[MessageWait]) -> list[
 def rivals(replay: Replay, fired: Sequence[str]) -> Iterator[tuple[str, MessageWait]]:
     """Yield each ``fired`` timer with each wait for a message in another branch of a race around it."""
     for path in fired:
+        # A timer that has left `waits` has ended, and has no rivals any more.
         if path in replay.waits:
             yield from ((path, wait) for wait in rivalry.rival_waits(replay, path))
 
 
 def neighbours(replay: Replay, fired: Sequence[str]) -> Iterator[MessageWait]:
     """Yield the waits for a message that are siblings or rivals of a ``fired`` timer."""
-    # A timer's path is `group/branch/step`. Its *siblings* are the waits anywhere in that group of parallel branches,
-    # whether or not the group is a race.
+    # A timer's path is `group/branch/step`, so dropping the last two segments gives its group of parallel branches. Its
+    # *siblings* are the waits anywhere in that group, whether or not the group is a race. A timer outside any group has
+    # none.
     groups = {path.rpartition("/")[0].rpartition("/")[0] for path in fired}
     prefixes = tuple(f"{group}/" for group in groups if group)
     if prefixes:
@@ -132,6 +138,7 @@ def neighbours(replay: Replay, fired: Sequence[str]) -> Iterator[MessageWait]:
 
 def inlets_against(replay: Replay, fired: Sequence[str]) -> set[Inlet]:
     """Return the inlets of the signals that could beat one of the ``fired`` timers."""
+    # A fired path may itself be a wait for a signal, whose time limit is due.
     waits = chain(map(replay.waits.get, fired), neighbours(replay, fired))
     return {rivalry.inlet_of(wait) for wait in waits if isinstance(wait, SignalWait)}
 
@@ -166,14 +173,15 @@ class Backlogs(dict[str, dict[str, _Backlog]]):
         # Forget the timers that have ended.
         for path in [path for path in self if path not in replay.waits]:
             del self[path]
+        # An ordered set.
         timers: dict[str, None] = {}
         for path, wait in rivals(replay, fired):
             name = mailbox_of(wait)
             if wait.path in ignored or not (unread := mail.unread_numbers(reader, run_id, name)):
                 continue
             # A mailbox numbers its messages, and `unread` is the range of those that wait. The first call for a due
-            # timer notes that range as its backlog, say messages 3 to 5. Later calls extend it to the new messages. The
-            # call that finds `OPEN_TAKES` received, here 3 and 4, does so for the last time.
+            # timer notes that range as its backlog, say messages 3 to 5. If message 6 arrives, the next call adds it.
+            # The call that finds `OPEN_TAKES` received, here 3 and 4, adds the new ones for the last time.
             backlogs = self.setdefault(path, {})
             backlog = backlogs.get(name) or _Backlog(unread.start, unread.stop, is_open=True)
             if backlog.is_open:
@@ -202,5 +210,7 @@ class Backlogs(dict[str, dict[str, _Backlog]]):
             backlogs = self.get(path, {})
             # Once a backlog is closed, newer messages in that mailbox must not keep the timer from firing.
             beside.difference_update(name for name, each in backlogs.items() if not each.is_open)
+        # A neighbour's mailbox that has messages already is left out, since the entry would be refused for as long as
+        # they stay.
         names.update([name for name in beside - names if mail.is_empty(reader, run_id, name)])
         return sorted(names)

@@ -9,9 +9,16 @@ module collects from the types of all workflows, messages and activities:
     {"Plan.PRO", "Plan.TEAM", ...}                      the members of one enum
 
 The names that start with ``@`` are *labels*, which say where the set comes from. A *place* is a label for where a
-replay reads a value: an activity's result, a workflow's input and messages, or the result of any child. In the first
-set above, the activity ``pay`` returns ``Card | Voucher``. So a `Card` that ``pay`` has returned is never read as a
-`Voucher`, while another activity may still rename the class of its result from `Card` to `Voucher`.
+replay reads a stored value. There are three kinds:
+
+- `ACTIVITY` and a name: the result of that activity.
+- `WORKFLOW` and a name: the input and the messages of that workflow.
+- `CHILDREN`: the result of any child workflow.
+
+In the first set above, the activity ``pay`` returns ``Card | Voucher``. So a `Card` that ``pay`` has returned is never
+read as a `Voucher`, while another activity may still rename the class of its result from `Card` to `Voucher`.
+
+`names_of` also returns, for each workflow, the values and the names of the members of the enums that it uses.
 """
 
 from __future__ import annotations
@@ -108,8 +115,9 @@ def _union_sets(
 ) -> Iterator[frozenset[str]]:
     """Yield the name set of each union among ``parts``, labelled with the places that have that union.
 
-    One more set, labelled `PLACES`, lists all places with classes of the application. So a reader can tell a place that
-    had no union from one that was not recorded.
+    One more set, labelled `PLACES`, lists every place that has any class of the application. Suppose that no union has
+    the label of ``refund``. If that set has the label, ``refund`` is known to return no union. Otherwise nothing is
+    known about it.
     """
     # The labels of each union, by the names of its classes. `UNION` is "@union".
     labels = {names: {UNION} for part in parts for names in _alternatives(part)}
@@ -126,7 +134,8 @@ def _union_sets(
             for names in _alternatives(part):
                 labels.setdefault(names, {UNION}).add(place)
     yield frozenset(places)
-    # If the source does not show the types of all messages of a workflow, any union may be one of them.
+    # A workflow may compute the type of a message while it runs. Any union could be that type, so each gets the place
+    # of such a workflow. `mailboxes` has what each workflow's source shows about its messages.
     unknown = {
         WORKFLOW + name
         for (name, _version), each in registry.mailboxes.items()
@@ -162,13 +171,15 @@ def _declared_types(registry: Registry) -> Iterator[tuple[str, Any]]:
         (each.name, each.function) for each in registry.activities.values()
     ]
     for workflow in registry.declared_workflows():
+        # `hints` has the evaluated annotations by parameter, and that of the result under "return".
         for name, kind in resolve(workflow.function).hints.items():
             # A workflow's result is read by its parent, so its place is the one for all children.
             place = CHILDREN if name == "return" else WORKFLOW + workflow.name
             yield place, kind
         for kind in registry.mailboxes[workflow.name, workflow.version].types():
             yield WORKFLOW + workflow.name, kind
-        # A step's function may also be unregistered, in the workflow's module.
+        # A step can also call a function that is not registered. So include the activities among the globals of the
+        # workflow's module, and the plain functions that it defines itself.
         namespace = getattr(inspect.unwrap(workflow.function), "__globals__", {})
         for each in read_globals(namespace).values():
             if issubclass(type(each), Activity):
@@ -186,5 +197,6 @@ def _declared_types(registry: Registry) -> Iterator[tuple[str, Any]]:
 
 def _is_of_application(kind: Any) -> bool:
     """Return whether a type is a class from outside the standard library."""
+    # `isinstance` would read `__class__`, which can make a lazy object load itself.
     is_class = issubclass(type(kind), type)
     return is_class and str(kind.__module__).partition(".")[0] not in sys.stdlib_module_names

@@ -6,6 +6,7 @@
 
 With this table, a command that needs the code can be run without arguments, from the project's folder or any below it.
 ``app`` names the Python workflows, and ``workflows`` those in `.rwf` files, Raftoral's own workflow language.
+A third key, ``histories``, names the folder with recorded histories of runs.
 """
 
 from __future__ import annotations
@@ -54,13 +55,15 @@ def find_application(start: Path | None = None) -> Application | None:
             # From the current folder, use a relative path such as ../pyproject.toml, which keeps messages short.
             relative = Path(*[".."] * depth)
             file = (folder if start else relative) / "pyproject.toml"
+            # The nearest file decides, even if it has no such table. One further up may belong to another project.
             table = _read_table(file)
             return None if table is None else _validate(table, file)
     return None
 
 
 def _read_table(file: Path) -> object:
-    """Return the table, or None. Invalid TOML that lacks the table is left to the tools that it is for."""
+    """Return the table, or None. Invalid TOML is an error only if the file seems to have our table."""
+    # Imported here, so that it is loaded only if there is a file to read.
     import tomllib
 
     try:
@@ -70,6 +73,7 @@ def _read_table(file: Path) -> object:
         raise UsageError(f"cannot read {file}: {error.strerror}") from None
     except NotText as error:
         raise UsageError(f"{file} {error}") from None
+    # `tomllib` raises a `ValueError` for invalid TOML, and a `RecursionError` for values that are nested too deeply.
     except (ValueError, RecursionError) as error:
         if not _HEADER.search(text):
             return None
@@ -95,6 +99,7 @@ def _find_table(document: dict[str, Any], file: Path) -> object:
 
 
 def _validate(table: Any, file: Path) -> Application:
+    """Check the table of ``file``, and return its values. Raises `UsageError` for the first mistake."""
     where = f"[tool.raftoral] in {file}"
     if not isinstance(table, dict):
         raise UsageError(f"{where} must be one table, not a {type(table).__name__}")
@@ -103,6 +108,7 @@ def _validate(table: Any, file: Path) -> Application:
         hint = did_you_mean(key.lower(), _KEYS) or f"; its keys are {', '.join(_KEYS)}"
         raise UsageError(f"{where} has an unknown key {key!r:.60}{hint}")
     app = _app(table["app"], file.parent, f"`app` of {where}") if "app" in table else ""
+    # This may be one path, or a list of them.
     listed = table.get("workflows", [])
     workflows = tuple(
         _workflows(each, file.parent, f"`workflows` of {where}")
@@ -130,6 +136,7 @@ def _app(value: object, folder: Path, label: str) -> str:
 
 
 def _workflows(value: object, folder: Path, label: str) -> str:
+    """Return one item of ``workflows``, joined to ``folder``. It must exist."""
     path = _path(value, folder, label)
     if not (path.is_dir() or (path.suffix == ".rwf" and path.is_file())):
         raise UsageError(f"{label} names {value!r}, which is neither a folder nor a .rwf file")
@@ -137,6 +144,8 @@ def _workflows(value: object, folder: Path, label: str) -> str:
 
 
 def _path(value: object, folder: Path, label: str) -> Path:
+    """Return a value as a path from ``folder``. It need not exist."""
     if not (isinstance(value, str) and value and value == value.strip() and value.isprintable()):
         raise UsageError(f'{label} must be a path, such as "shop/files", not {value!r:.100}')
-    return folder / value.replace("\\", "/")  # The file is shared between operating systems.
+    # A path that was written on Windows must work on other systems too.
+    return folder / value.replace("\\", "/")

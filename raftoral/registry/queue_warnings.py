@@ -1,7 +1,9 @@
 """Finds the queue options of a start, a step or a child that do not have their stated effect.
 
-A queue has ``per_key=1``, so that each customer's orders run one after another. A start that passes no key escapes that
-limit, and nothing fails: the orders just run at once. Each function here yields the warnings for such a mistake.
+A queue limits how many *calls* (runs or steps) go on at once. A call may pass a *key*, such as a customer's id.
+
+Suppose that a queue has ``per_key=1``, so that each customer's orders run one after another. A start that passes no key
+escapes that limit, and nothing fails: the orders just run at once. The functions here yield warnings for such mistakes.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ _WHERE_KEYS_GO = {
     "child": "write `.queue(..., key=...)`",
     "step": 'write `.queue(..., key=...)`, or name the argument in `@activity(..., key="customer")`',
 }
+"""How to pass a key, for each kind of call."""
 
 
 def without_queue(key: object, priority: int) -> Iterator[str]:
@@ -49,10 +52,11 @@ def in_queue(
     The queue's limits are known from up to three sources. ``stated`` are those of a `Queue` object that the call
     passes, ``registered`` is the registry's queue of that name, and ``current`` are the limits in force in the cluster.
     """
-    # If a start or a child passes a `Queue` without limits, it only names the queue. A step's `Queue` always declares
-    # the queue's limits, even if it has none.
+    # `Limits()` has no limit set, as for `Queue("mail")`. From a start or a child, that only names the queue. From a
+    # step, it declares that the queue has no limits.
     if what != "step" and stated == Limits():
         stated = None
+    # The call and the registry disagree. A step's limits then win, while those of a start or a child lose.
     if stated and registered and stated != registered.limits:
         effect = "replace" if what == "step" else "are ignored in favour of"
         yield (
@@ -60,6 +64,7 @@ def in_queue(
             f'pass the registered `Queue`, or only its name, "{name}"'
         )
         return
+    # Each of the three sources may be None.
     known = [each for each in (stated, registered and registered.limits, current) if each]
     yield from _about_key(what, name, has_key, known)
 
@@ -80,6 +85,7 @@ def _about_key(what: Queued, name: str, has_key: bool, known: list[Limits]) -> I
     # If no limits are known, the queue may well use the key.
     elif has_key and known and not uses_keys:
         advice = "give the queue `per_key`, `rate_per_key` or `fair`"
+        # The caller may have expected `rate` to apply to each key.
         if any(each.rate != NO_LIMIT for each in known):
             advice = "its `rate` covers all keys together. For a rate of each key, give it `rate_per_key`"
         yield f"the key of a {what} has no effect in queue {name}; {advice}"

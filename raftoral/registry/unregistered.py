@@ -2,9 +2,11 @@
 
 A step can call a function directly, as in ``Compute("price", price)``, without registering it. A replay still reads the
 stored result as that function's return type. So if a release changes only that annotation, its live runs may no longer
-replay. A node replays them on any code whose digest is new to it (`raftoral.runtime.definitions.checking`), and that
-digest would miss the change if it covered only the registry. `Unregistered` finds such functions, and digests their
-annotations.
+replay.
+
+A node tests that by replaying the live runs whenever the digest of its code is new
+(`raftoral.runtime.definitions.checking`). A digest of only the registry would miss this change. So `Unregistered` finds
+such functions, and digests their annotations.
 
 `refuse_namesake` handles a related mistake: a run executes whichever function is registered under its workflow's name,
 and not the one that its caller has passed.
@@ -46,7 +48,8 @@ class Unregistered:
         """The other workflows that the registered ones name, such as their children."""
         # The values that the workflows' code names, also through helpers, and through dicts and lists.
         for value in reached_from(registry.declared_workflows(), TABLE_ITEMS_MAX):
-            kind = type(value)  # `isinstance` would evaluate lazy objects.
+            # A global may be a lazy proxy, which `isinstance` would make load its object. `type` does not.
+            kind = type(value)
             if issubclass(kind, Workflow):
                 self.workflows.append(value)
             elif kind is Activity and _has_result(value.function):
@@ -61,7 +64,7 @@ class Unregistered:
         # function that the step names, so that one counts as unregistered.
         if listed is None or _unbound(listed.function) is not _unbound(activity.function):
             self.functions.append((activity.name, activity.function))
-        # A remote activity is executed by another application, so its absence is no mistake.
+        # An activity that is declared `remote` is meant to run elsewhere, so this registry need not have it.
         if listed is None and not activity.remote:
             self.activities.append(activity.name)
 
@@ -78,22 +81,26 @@ class Unregistered:
 def _describe(annotation: Any) -> str:
     """Return the names and constants in an annotation. Its `repr` could call application code."""
     kind = type(annotation)
+    # An annotation that is still text, or a constant as in `Literal[1]`.
     if kind in (str, int, bool, ForwardRef):
         return str(getattr(annotation, "__forward_arg__", annotation))
     if issubclass(kind, type):
         return str(annotation.__qualname__)
+    # A union or a generic type: `list[int]` becomes "list int".
     if kind.__module__ in ("types", "typing") and (origin := get_origin(annotation)) is not None:
         return " ".join(map(_describe, (origin, *get_args(annotation))))
+    # Anything else is described by its class, so None becomes "NoneType".
     return kind.__qualname__
 
 
 def _may_be_activity(function: FunctionType) -> bool:
-    # A generator function is a helper of the workflow, and no step.
+    """Return whether a step may call this function and read its result. A generator is workflow code, and no step."""
     is_ours = str(function.__module__).startswith("raftoral.")
     return not (is_ours or isgeneratorfunction(function)) and _has_result(function)
 
 
 def _has_result(function: Callable[..., Any]) -> bool:
+    """Return whether a function has a return annotation other than None, written as the object or as text."""
     return _describe(_annotations(function).get("return")) not in ("NoneType", "None")
 
 
@@ -105,6 +112,7 @@ def _annotations(function: Callable[..., Any]) -> dict[str, Any]:
 
 
 def _unbound(function: Any) -> Any:
+    """Return the function behind a bound method; any other object as it is."""
     return getattr(function, "__func__", function)
 
 
@@ -114,7 +122,9 @@ def refuse_namesake(registry: Registry, workflow: Workflow[Any, Any]) -> None:
     if registered is None or registered.function is workflow.function:
         return
     if type(workflow) is Topic:
-        return  # All topics have the same code.
+        # A topic is a built-in workflow. Each `Topic` object has a function of its own, but all have the same code.
+        return
+    # The file and the line of the function that was passed, and of the one that its runs would execute.
     at, used = location_of(workflow), location_of(registered)
     own_globals = unwrap(workflow.function).__globals__
     registered_globals = unwrap(registered.function).__globals__
@@ -122,7 +132,7 @@ def refuse_namesake(registry: Registry, workflow: Workflow[Any, Any]) -> None:
     # the same location, but different globals, and are the same code.
     if at == used and own_globals is not registered_globals:
         return
-    # The user can permit this with a comment at either function, as `how_to_allow` describes.
+    # The user can allow this with a comment in the source, at either function. The message says how.
     if not any(slips.is_allowed(each, slips.CODE) for each in (at, used)):
         raise UsageError(
             f"workflow {workflow.name}: the function at {at.file}:{at.line} is not registered, so its runs would "

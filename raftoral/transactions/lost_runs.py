@@ -21,6 +21,9 @@ A key also includes a *generation*, the number of one history of the run, and a 
 transaction, whose part is empty. An activity that commits several gives each a name with `remember`, and each such part
 has a row of its own.
 
+A *lost row* is a row that the lost cluster has committed. The database still has it; it is this cluster that does not
+know of it.
+
 In the SQL below, `Database.execute` fills in ``{results}`` and ``{key}``, the names of the table and of its key column.
 """
 
@@ -91,9 +94,10 @@ class LostRuns:
     def needs_search(self) -> bool:
         """Return False if earlier searches show that a step without a row may start. This reads no row."""
         table = _tables.get(self._table_name())
-        # The ids have not been read, or only for a shorter period.
+        # The ids have not been read, or only from a later time on than this step's lost period starts.
         if table is None or table.since > self._lost.since:
             return True
+        # The list is empty if the period has no row with this id. None means that it has some, which are not read yet.
         rows = table.runs.get(self._context.run_id, [])
         return rows is None or any(map(self._conflicts, rows))
 
@@ -108,6 +112,7 @@ class LostRuns:
         rows = runs[run_id] = self._read_rows()
         if not any(map(self._conflicts, rows)):
             return ""
+        # If the rows have been taken and a conflict is left, taking them again would not help, so give the reason.
         if self._is_confirmed(rows) and not self._has_taken_rows:
             self.must_take_rows = True
             return ""
@@ -127,10 +132,12 @@ class LostRuns:
         if not row.is_committed:
             return False
         if self._lost.is_repeated_start and row.generation >= self._context.generation:
-            # The request that started this run had reached the lost cluster too, so the lost run was this same run. It
-            # has committed some step, but not this one, for which no row was found. So it may have taken another path
-            # through the code, and any of its rows is a conflict, even one with this run's key.
+            # Suppose that the very request which started this run had reached the lost cluster too. The lost run was
+            # then this same run, and its rows have our keys. Yet this step has found no row, while the lost run has
+            # committed some other step. It may have taken another path through the code, so any of its rows is a
+            # conflict.
             return True
+        # Otherwise only the same call by another run conflicts. A row with our key is this run's own work.
         return self._is_same_call(row) and not self._has_own_key(row, row.generation)
 
     def _is_same_call(self, row: _LostRow) -> bool:
@@ -159,6 +166,7 @@ class LostRuns:
 
     # -------------------------------------------------------------- reading
     def _table_name(self) -> Hashable:
+        """Return what identifies the table and the restore, as the key of `_tables`."""
         return self._database.name, schema_of(self._database, "results"), self._lost.until
 
     def _read_ids(self) -> _Table:
@@ -166,7 +174,8 @@ class LostRuns:
         name = self._table_name()
         table = _tables.get(name)
         if table is None or table.since > self._lost.since:
-            # MariaDB's collations would merge ids that differ in case.
+            # In MySQL and MariaDB, DISTINCT may merge ids that differ only in case. Selecting their bytes too keeps
+            # them apart.
             exact = ", HEX(run_id)" if self._database.vendor == MYSQL else ""
             sql = f"SELECT DISTINCT run_id{exact} FROM {{results}} WHERE {_IN_PERIOD}"
             found = self._database.execute(sql, **self._period).rows
@@ -178,8 +187,8 @@ class LostRuns:
         """Return the lost rows with the run's id, oldest first."""
         database, context = self._database, self._context
         # After two restores, the lost period starts at the first backup, and so includes time that this cluster
-        # remembers. So a row of one of the run's earlier generations counts as lost only if it is newer than the last
-        # backup.
+        # remembers. A row of one of the run's earlier generations may be from that time. So it counts as lost only if
+        # it is newer than the last backup (`created_at3`).
         sql = (
             f"SELECT {{key}}, run_id, generation, step, CASE WHEN result IS NULL THEN 0 ELSE 1 END, failed_in, "
             f"arguments FROM {{results}} WHERE run_id IN (:run_id1, :run_id2) AND {_IN_PERIOD} "
@@ -194,12 +203,14 @@ class LostRuns:
                 key=hex_of(key),
                 generation=generation,
                 step=text.unescaped(step),
-                # `failed_in` is set if the step has failed. A row with neither that nor a result is from a transaction
-                # that was committed midway.
+                # `failed_in` is set if the step has failed. A row can also have neither: the activity has committed its
+                # transaction before it returned, as MariaDB does implicitly at a TRUNCATE. Some of its SQL is then
+                # committed too.
                 is_committed=has_result or failed_in is None,
                 arguments=arguments or "",
             )
             for key, run_id, generation, step, has_result, failed_in, arguments in found.rows
+            # The query may have matched an id in another case. The step's own row is no lost row.
             if text.unescaped(run_id) == context.run_id and hex_of(key) != self._row.stored_key
         ]
 
@@ -222,6 +233,7 @@ class LostRuns:
             )
             # Choose the row that gets the special key: the newest committed one, if there is one.
             chosen = sorted(others, key=attrgetter("is_committed"))[-1]
+            # KEY is a reserved word in MySQL.
             key = "`key`" if self._database.vendor == MYSQL else "key"
             reason += (
                 ". If it is the same work, this gives it all their results: "
@@ -229,6 +241,8 @@ class LostRuns:
                 f"WHERE {key} = '{chosen.key}'"
             )
         elif rows:
+            # The operator has confirmed already, or the rows have our keys. They may belong to parallel branches of the
+            # run.
             reason += ". If other branches had yet to reach their rows, just resume it again"
         return reason
 
@@ -265,19 +279,21 @@ class LostRuns:
 
     def _same_work_key(self) -> str:
         """Return the key that an operator gives to one lost row, to confirm that this run repeats the lost one."""
+        # It is the key of a step with an empty name, which no real step has.
         return self._stored(self._own_key("", self._context.generation))
 
     def _is_confirmed(self, rows: list[_LostRow]) -> bool:
         return self._same_work_key() in (each.key for each in rows)
 
     def _stored(self, key: str) -> str:
-        """Return a key in the form in which new rows get it."""
+        """Return a key as new rows get it. In MySQL and MariaDB, that is the variant which the type UUID accepts."""
         return as_mariadb_uuid(key) if self._database.vendor == MYSQL else key
 
     def _repeated_rows(self, rows: list[_LostRow]) -> list[_LostRow]:
         """Return the rows that this run may take over: those of the one lost generation whose work it repeats.
 
-        There are none if that generation has compensated a step, since some of its results were undone.
+        There are none if that generation has undone a step by a *compensation*, such as a refund. This run must not
+        reuse results whose work has been undone.
         """
         # Choose the generation that has made this step's call. If none has, choose the one with this run's number.
         same_calls = filter(self._conflicts, filter(self._is_same_call, rows))
@@ -290,6 +306,7 @@ class LostRuns:
         """Return the `_repeated_rows` that lack this run's keys, by those keys."""
         generation = self._context.generation
         changes: dict[str, _LostRow] = {}
+        # The steps for which some row has our key already.
         taken = {each.step for each in rows if self._has_own_key(each, generation)}
         # Several rows may belong to one step, and only one can get its key. Prefer the row of the same call.
         for each in sorted(rows, key=self._is_same_call, reverse=True):

@@ -29,9 +29,15 @@ if TYPE_CHECKING:
     from raftoral.replay.history import Event
 
 START_ERRORS: Final = ("UnknownDefinition", "InvalidInput")
-"""The failures of a refused start. Replicas need them to apply old log entries, so they must not change."""
+"""The names of the errors with which a start is refused.
+
+Replicas use them when they apply log entries, and all must get the same result, so the list must not change.
+"""
 START_REFUSED: Final = "StartRefused"
-"""If no caller waits for a refused start, as for a detached child, the refusal is stored as a run with this failure."""
+"""If no caller waits for a refused start, as for a detached child, a failed run is stored under the child's id.
+
+This is the name of its error, which a step gets if it awaits that run later.
+"""
 
 
 def drop_requests(events: Sequence[Event], cut: Cut, never_started: Collection[str]) -> Cut:
@@ -40,19 +46,18 @@ def drop_requests(events: Sequence[Event], cut: Cut, never_started: Collection[s
     Only events without an effect, such as log lines, may lie in between, so that no other work is dropped. The cut is
     unchanged unless a refusal caused the run's end.
 
-    ``never_started`` holds the paths of the steps whose children were refused, as
-    `raftoral.machines.children.earlier_children` has recorded them. A step's error would not show that: a child that
-    has started can pass on the same error from a call of its own.
+    ``never_started`` holds the paths of the steps whose children were refused. The history alone would not show that:
+    a child that has started and done some work can fail with ``InvalidInput`` too, from a call of its own.
     """
-    # The retry does not attempt a `handled` step again, and a `pinned` one must end as it did before, even if its
-    # arguments change. So the requests of both stay.
+    # Two kinds of step keep their failures, and so their requests: one whose failure the code has `handled`, and one
+    # that an earlier retry has `pinned` to its outcome, which holds even if its arguments change.
     refused = {*never_started} - {*cut.handled, *cut.pinned}
     has_caused_end = any(path_of(events[at]) in refused for at in cut.causes)
     if not has_caused_end:
         return cut
     first_dropped = min(cut.dropped)
-    # The cut also keeps some events after that position: the results of children and callbacks, which would not be sent
-    # a second time. A kept result needs its request, so those requests stay.
+    # A cut is not always a single point. It may keep later results of children, which would not be sent a second time.
+    # A kept result needs its request, so those requests stay.
     refused -= {path_of(events[at]) for at in cut.kept if at > first_dropped}
     # Walk back from the cut, over refused requests and harmless events, to the earliest such request.
     first_request = first_dropped
@@ -83,8 +88,10 @@ def kept_request(events: Sequence[Event], cut: Cut) -> int | None:
 def awaited_start(events: Sequence[Event], cut: Cut) -> int | None:
     """Return the position of a kept request for a detached child that never started, and whose result the run awaited.
 
-    A retry reads that result again, but does not start the child again. Return None if there is no such request.
+    Suppose that the code starts a detached child, that start is refused, and a later step awaits the child's result and
+    fails. A retry repeats only that later step, which then fails again. Return None if there is no such request.
     """
+    # The steps that have failed so, and that the retry attempts again.
     failed = {
         path_of(events[at]) for at in cut.dropped if failure_name(events[at]) == START_REFUSED
     }.difference(cut.handled)

@@ -6,12 +6,15 @@ group 15. No run moves, so ``order-1``, which started earlier, *stays* in group 
 and a read in the wrong one would report an existing run as missing.
 
 A slot's *chain* lists the groups that have had it, here (3, 15). An id is in the first of them that it has not left.
-"Left" is final, so any replica may say it, and the answer is cached. "Stays" ends when the run's id is purged, so a
-lagging replica could be wrong about it. That answer needs a *read barrier*, which confirms with the group's majority
-that the replica is up to date. It is kept only for the rest of one request (`Locator.run`).
+`Locator` asks a replica of each in turn, and trusts the two answers differently:
 
-Invariant: a location was true at some moment during the request. If the id leaves afterwards, no run had it at that
-moment, so "not found" is still a correct result. The group refuses to create it, and the request starts again.
+- "Left" is final, so any replica may say it, and the answer is cached.
+- "Stays" ends when the old run is deleted, so a lagging replica could be wrong about it. That answer needs a *read
+  barrier*, which confirms with the group's majority that the replica is up to date. It is kept only for the rest of one
+  request (`Locator.run`).
+
+The id can still leave between that answer and the end of the request. At that moment no run had it, so a read that says
+"not found" is correct. A command to create the run is refused by the old group, and the request starts again.
 """
 
 from __future__ import annotations
@@ -61,7 +64,7 @@ class Confirm(IntEnum):
     IF_ABSENT = 1
     """For a read that may be stale: only if the replica has no such run."""
     NEVER = 2
-    """For a hint. `Locator.locate` then also counts an id as staying in a group that does not respond."""
+    """For a caller that can do with a guess. An id then also counts as staying in a group that does not respond."""
 
 
 class Locator:
@@ -74,8 +77,9 @@ class Locator:
         self.counts: tuple[int, ...] = ()
         """The numbers of groups that the cluster has had, such as (12, 24). They determine the chain of each slot."""
         self.has_grown = False
+        """Whether groups have ever been added. Until then, the hash alone gives the group."""
         self._left: OrderedDict[str, GroupId] = OrderedDict()
-        """For recent ids, the last group that they are known to have left. Groups ascend along a chain."""
+        """For recent ids, the last group that they are known to have left."""
         self._located: dict[object, dict[str, GroupId]] = {}
         """For the task of each request in flight, the groups that it has found for its ids. A context variable would be
         inherited by the tasks that a request starts, which may outlive it."""
@@ -89,8 +93,8 @@ class Locator:
     # -------------------------------------------------------------- without asking
     def chain(self, run_id: str) -> tuple[GroupId, ...]:
         """Return the groups that may have an id, oldest first."""
-        # `founding_group` is the first group of the id's slot. The runs of schedules never leave that group, and
-        # `may_leave` is False for their ids.
+        # `founding_group` is the first group of the id's slot. An id that a schedule gives its run, such as
+        # `nightly@2026-11-25T09:00:00Z`, stays there for good (`may_leave`).
         if not self.has_grown or not heirs.may_leave(run_id):
             return (self._routing.founding_group(run_id),)
         return chains(self.counts)[slot_of(run_id)]
@@ -101,10 +105,12 @@ class Locator:
 
     def _after(self, run_id: str, group: int) -> list[GroupId]:
         """Return the groups of an id's chain that come after ``group``. With 0, that is the whole chain."""
+        # Added groups get higher numbers, so the numbers ascend along a chain. Group 0 has no runs, and is in none.
         return [each for each in self.chain(run_id) if each > group]
 
     def _remember(self, run_id: str, group: GroupId) -> None:
         """Remember that an id has left a group, and all earlier ones of its chain."""
+        # Never record the last group of the chain, as this node knows it, so that `remaining` always has one.
         if self._after(run_id, group):
             # Removing and inserting the id moves it to the end, so that the least recently stored one is dropped first.
             self._left[run_id] = max(group, self._left.pop(run_id, group))
@@ -113,6 +119,7 @@ class Locator:
 
     def known(self, run_id: str) -> GroupId | None:
         """Return the group of an id, or None if that takes a look-up."""
+        # The current request may have located it already.
         if self._located and (group := self._of_request().get(run_id)):
             return group
         first, *later = self.remaining(run_id)
@@ -145,8 +152,8 @@ class Locator:
                     return await work()
                 except Unlocated as needed:
                     run_ids = needed.run_ids
-                # The work needs the groups of these ids. If it names none, a group has refused it, so a location that
-                # it used is outdated.
+                # The work needs the groups of these ids, and `locate` adds them to `located`. If it names none, a group
+                # has refused it, so a location that it used is outdated.
                 if run_ids:
                     await self.locate(run_ids)
                 else:
@@ -156,6 +163,7 @@ class Locator:
                 del self._located[task]
             else:
                 self._located[task] = outer
+        # Every attempt was interrupted.
         raise Unavailable("this node has not learned of the cluster's new groups yet; try again")
 
     def _of_request(self) -> dict[str, GroupId]:
@@ -201,7 +209,7 @@ class Locator:
     async def _left_or_unknown(
         self, group: GroupId, run_ids: list[str], confirm: Confirm
     ) -> list[str]:
-        """Like `left`. If only a hint is wanted, a group that does not respond counts as keeping all the ids."""
+        """Like `left`. With `Confirm.NEVER`, a group that does not respond counts as keeping all the ids."""
         try:
             return await self.left(group, run_ids, confirm)
         except Unavailable:
@@ -227,6 +235,7 @@ class Locator:
         routing.check_here([group])
         state = routing.state(group)
         staying = {each for each in run_ids if not heirs.has_left(state, each)}
+        # "Left" needs no confirmation, so only the ids that seem to stay can call for a barrier.
         if confirm == Confirm.NEVER:
             needs_barrier = False
         elif confirm == Confirm.ALWAYS:
