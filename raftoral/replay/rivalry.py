@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftoral.replay import topic_ids
 from raftoral.replay.bytecode import lookahead
-from raftoral.replay.effects.branches import RACE
+from raftoral.replay.effects.branches import BATCH, RACE
 from raftoral.replay.inlets import CALLBACK, SIGNAL, UPDATE, Inlet
 from raftoral.replay.joins import Join, Outlook, live_branches
 from raftoral.replay.keys import NOTIFY, without_decision
@@ -219,7 +219,9 @@ def _ahead_in(join: Join) -> set[Inlet]:
         return {inlet for each in busy for inlet in _ahead_of(each)}
     # The group needs all its branches, unless one of them fails.
     ahead = [(each, _ahead_of(each)) for each in busy]
-    failing = {inlet for _, its in ahead for inlet in its if inlet.is_failing}
+    failing = {
+        inlet for _, its in ahead for inlet in its if inlet.is_failing and _ends_on_failure(join)
+    }
     if len(busy) < len(join.branches):
         return failing  # A branch already waits for a timer, or for a message that has not come.
     # The inlets of each branch that cannot end without a message. One of those branches can stand for the group.
@@ -245,16 +247,39 @@ def _deciding(branch: Branch) -> Messages:
     ``ship`` has stopped, which may take a while. Neither a later message nor a timer may win the outer race in that
     time. That race could not end before ``ship`` has stopped anyway.
     """
+    return _ending_with_group(branch).ending
+
+
+class _Decisive(NamedTuple):
+    """The messages with which a branch can end, and those among them with which it can fail."""
+
+    ending: Messages = NO_MESSAGES
+    failing: Messages = NO_MESSAGES
+
+
+def _ending_with_group(branch: Branch) -> _Decisive:
     if branch.cancelling or not isinstance(join := branch.blocked, Join):
-        return NO_MESSAGES
+        return _Decisive()
     if join.stopping:
         # `reacts_to` has the messages that the winner has read since it last waited for anything else.
         messages = join.reacts_to if join.decided else NO_MESSAGES
+        is_failing = join.error is not None
     else:
-        inner = [*map(_deciding, join.branches.values())]
-        can_end = _is_contest(join) or (all(inner) and join.started == join.size)
-        messages = NO_MESSAGES.union(*inner) if can_end else NO_MESSAGES
-    return messages if messages and lookahead.may_end_at_once(branch.generator) else NO_MESSAGES
+        inner = [*map(_ending_with_group, join.branches.values())]
+        failing = NO_MESSAGES.union(*(each.failing for each in inner if _ends_on_failure(join)))
+        ending = [each.ending for each in inner]
+        can_end = _is_contest(join) or (all(ending) and join.started == join.size)
+        messages, is_failing = NO_MESSAGES.union(*ending) if can_end else failing, bool(failing)
+    if not messages:
+        return _Decisive()
+    can_end, can_fail = lookahead.ends_at_once(branch.generator, is_failing=is_failing)
+    return _Decisive(messages if can_end else NO_MESSAGES, messages if can_fail else NO_MESSAGES)
+
+
+def _ends_on_failure(join: Join) -> bool:
+    """Return whether the failure of a branch can end a group. After ``tolerate()`` without a limit, it cannot."""
+    plan = join.plan
+    return plan.mode != BATCH or plan.failures is not None or plan.percent is not None
 
 
 def _without_doubt(inlets: set[Inlet], branch: Branch) -> set[Inlet]:

@@ -4,8 +4,8 @@ If messages for two branches of a race have arrived, the earlier one must win. S
 first waits for the earlier messages of the other branches. But suppose that one branch does the work, and another only
 takes notes, with ``while true { await note ... }``. No note can win that race, so none has to wait.
 
-`last_waits` reads a branch's statements to find the waits after which it can end without blocking again. An error that
-leaves the branch, such as that of a step or of a loop's limit, does not count as an end. At run time, `inlets` turns
+`last_waits` reads a branch's statements to find the waits after which it can end without blocking again. A `fail`
+or a `require` counts as an end, but the error of a step or of a loop's limit does not. At run time, `inlets` turns
 those waits into *inlets*: the signals, updates and callbacks from which they get their messages.
 
 `raftoral.replay.bytecode.lookahead` does the same for Python workflows.
@@ -13,8 +13,9 @@ those waits into *inlets*: the signals, updates and callbacks from which they ge
 
 from __future__ import annotations
 
-from itertools import takewhile
-from typing import TYPE_CHECKING, NamedTuple
+from collections import defaultdict
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.lang.evaluate import nodes
 from raftoral.lang.evaluate.effects import OpenCallback
@@ -25,23 +26,44 @@ if TYPE_CHECKING:
 
     from raftoral.lang.evaluate.frames import Frame
 
-# The statements that can end a branch in the middle. `give` does so with a result.
-_EXITS = (nodes.Give, nodes.Return, nodes.Fail, nodes.Require, nodes.ContinueAsNew)
 # The statements that continue at once, without waiting for a message, a timer or an activity.
-_NOT_BLOCKING = (
-    nodes.Let,
-    nodes.Log,
-    nodes.Checkpoint,
-    nodes.SetCheckpoint,
-    nodes.Now,
-    nodes.Answer,
-    nodes.Break,
-    *_EXITS,
-)
+_INSTANT = (nodes.Let, nodes.Log, nodes.Checkpoint, nodes.SetCheckpoint, nodes.Now, nodes.Answer)
+
+
+class _Way(Enum):
+    """A way in which a statement or a block can end."""
+
+    ON = auto()
+    """The code goes on with the next statement."""
+    BREAK = auto()
+    CONTINUE = auto()
+    GIVE = auto()
+    RETURN = auto()
+    FAIL = auto()
+
+
+_WAY_OUT: Final[dict[type, _Way]] = {
+    nodes.Break: _Way.BREAK,
+    nodes.Continue: _Way.CONTINUE,
+    nodes.Give: _Way.GIVE,
+    nodes.Return: _Way.RETURN,
+    nodes.ContinueAsNew: _Way.RETURN,
+    nodes.Fail: _Way.FAIL,
+}
+
+type _Last = dict[int, object]
+"""What may have blocked last at some point of the code. It is a set of waits, by `id`, since nodes cannot be hashed."""
+
+_NOTHING: Final[_Last] = {0: "nothing"}
+"""In place of a wait: the code can get here without blocking, so what came before it is still last."""
+_WORK: Final[_Last] = {1: "a step or a timer"}
+
+type _Ends = defaultdict[_Way, _Last]
+"""For each way in which some code can end, what may have blocked last. A way that is impossible has nothing."""
 
 
 class _Together(NamedTuple):
-    """The last waits of a `parallel` that needs several branches, each of which blocks."""
+    """The last waits of a `parallel` that cannot succeed without a message."""
 
     waits: list[object]
     needed: list[list[object]]
@@ -50,14 +72,12 @@ class _Together(NamedTuple):
 
 def last_waits(body: nodes.Block) -> list[object]:
     """Return the waits after which a branch can end without another statement that blocks."""
-    # Besides at its own end, the branch can end in a nested block that finishes with an exit: `if c { give 1 }`.
-    leaving = (
-        block
-        for statement in body
-        for block in _blocks_within(statement)
-        if block and isinstance(block[-1], _EXITS)
-    )
-    return [wait for block in (body, *leaving) for wait in _at_end(block)] if may_end(body) else []
+    return [wait for last in _of_block(body).values() for wait in _waits(last)]
+
+
+def may_end(body: nodes.Block) -> bool:
+    """Return whether a branch can ever end."""
+    return any(_of_block(body).values())
 
 
 def inlets(waits: list[object], frame: Frame) -> frozenset[Inlet]:
@@ -85,129 +105,137 @@ def inlets(waits: list[object], frame: Frame) -> frozenset[Inlet]:
     return frozenset(found)
 
 
-def _at_end(block: nodes.Block) -> Iterator[object]:
-    """Yield the waits after which a block can reach its end without blocking again, going backwards from that end."""
-    for statement in reversed(block):
-        match statement:
-            case nodes.Await():
-                yield statement.source
-            case nodes.Receive() | nodes.ReceiveWhere():
-                yield statement
-            case nodes.Race(arms=arms):
-                on_arms = (arm for arm in arms if isinstance(arm, nodes.OnArm))
-                yield from (arm.source for arm in on_arms if all(map(_may_pass, arm.body)))
-            case nodes.Parallel(branches=branches) if not _blocks(statement):
-                ends = [(each.body, [*_at_end(each.body)]) for each in branches]
-                needed = [waits for body, waits in ends if _ends_with_wait(body)]
-                yield _Together([wait for _, waits in ends for wait in waits], needed)
-                # The failure of one branch ends the group, whatever the others still wait for.
-                yield from (wait for body, waits in ends if _may_fail(body) for wait in waits)
-            case _:
-                pass
-        for inner in _blocks(statement):
-            yield from _at_end(inner)
-        if not _may_pass(statement):
-            return
+def _of_block(block: nodes.Block | None, before: _Last = _NOTHING) -> _Ends:
+    """Return how a block can end, if ``before`` has blocked last at its start.
+
+    Take ``await withdraw; require is_late else Gone(); compute ship()``. It can fail with `withdraw` as its last wait,
+    or go on after a step.
+    """
+    ends = _going_on(before)
+    for statement in block or ():
+        last = ends.pop(_Way.ON, {})
+        ends = _either(ends, _after(last, _of_statement(statement)))
+    return ends
 
 
-def _may_fail(block: nodes.Block) -> bool:
-    """Return whether a block has a `fail` or a `require` after its last statement that blocks."""
-    last = takewhile(_may_pass, reversed(block))
-    return any(isinstance(it, nodes.Fail | nodes.Require) for each in last for it in parts(each))
-
-
-def _ends_with_wait(block: nodes.Block) -> bool:
-    """Return whether a block surely needs a message: it cannot leave before its last wait, which has no timeout."""
-    blocking = [n for n, each in enumerate(block) if not _may_pass(each)]
-    # A `give` in an inner `parallel` ends only its own branch there.
-    before = (
-        each for each in block[: max(blocking, default=0)] if not isinstance(each, nodes.Parallel)
-    )
-    if not blocking or any(map(_has_exit, before)):
-        return False
-    match last := block[blocking[-1]]:
-        case nodes.Race(arms=arms):
-            return all(
-                isinstance(arm, nodes.OnArm) and all(map(_may_pass, arm.body)) for arm in arms
-            )
-        case nodes.If() | nodes.Match():
-            return all(map(_ends_with_wait, _blocks(last)))
-        case _:
-            return isinstance(last, nodes.Await)
-
-
-def _may_pass(statement: nodes.Statement) -> bool:
-    """Return whether a statement can be executed without blocking."""
-    if isinstance(statement, nodes.If) and statement.otherwise is None:
-        return True
-    if isinstance(statement, nodes.If | nodes.Match):
-        return any(all(map(_may_pass, block)) for block in _blocks(statement))
-    return isinstance(statement, _NOT_BLOCKING)
-
-
-def _blocks(statement: nodes.Statement) -> list[nodes.Block]:
-    """Return the blocks with whose end a statement can end."""
+def _of_statement(statement: nodes.Statement) -> _Ends:
+    """Return how a statement can end. Each condition is taken to be possible."""
     match statement:
+        case nodes.Await(source):
+            return _going_on(_only(source))
+        case nodes.Receive() | nodes.ReceiveWhere():
+            timed_out = [] if statement.timeout is None else [_of_block(statement.otherwise, _WORK)]
+            return _either(_going_on(_only(statement)), *timed_out)
+        case nodes.Ask(otherwise=otherwise):
+            return _either(_going_on(_WORK), _of_block(otherwise, _WORK))
+        case nodes.Require():
+            return defaultdict(dict, {_Way.ON: _NOTHING, _Way.FAIL: _NOTHING})
         case nodes.If(arms, otherwise):
-            return [*(arm.body for arm in arms), *([] if otherwise is None else [otherwise])]
-        case nodes.Match(cases=arms) | nodes.Race(arms=arms):
-            return [arm.body for arm in arms]
+            return _either(*(_of_block(arm.body) for arm in arms), _of_block(otherwise))
+        case nodes.Match(cases=cases):
+            return _either(*(_of_block(each.body) for each in cases))
+        case nodes.For() | nodes.While():
+            return _of_loop(statement)
+        case nodes.Try():
+            return _of_try(statement)
+        case nodes.Saga(body):
+            return _of_block(body)
+        case nodes.Race(arms=arms):
+            return _either(*map(_of_arm, arms))
         case nodes.Parallel(limits=limits, branches=branches):
-            # If the group needs several branches that block, a message for one of them does not end it. With `min`
-            # (`least`), it may.
-            waiting = [each.body for each in branches if not all(map(_may_pass, each.body))]
-            return waiting if len(waiting) == 1 or limits.least is not None else []
-        case nodes.For(body=body) | nodes.While(body=body) | nodes.Saga(body):
-            return [body]
-        case nodes.Try(body, catches, final):
-            return [body, *(each.body for each in catches), *([] if final is None else [final])]
+            return _of_parallel([_of_branch(each.body) for each in branches], limits)
+        case nodes.ParallelFor(body=body):
+            # The list may be empty.
+            return _either(_of_branch(body), _going_on(_NOTHING))
+        case _ if way := _WAY_OUT.get(type(statement)):
+            return defaultdict(dict, {way: _NOTHING})
         case _:
-            return []
+            return _going_on(_NOTHING if isinstance(statement, _INSTANT) else _WORK)
 
 
-def _blocks_within(statement: nodes.Statement) -> Iterator[nodes.Block]:
-    """Yield the `_blocks` of a statement, and those of the statements in them, at any depth."""
-    for block in _blocks(statement):
-        yield block
-        for each in block:
-            yield from _blocks_within(each)
+def _of_loop(loop: nodes.For | nodes.While) -> _Ends:
+    body = _of_block(loop.body)
+    # An iteration follows either the code before the loop, or another iteration.
+    at_top = _NOTHING | body.pop(_Way.ON, {}) | body.pop(_Way.CONTINUE, {})
+    ends = _after(at_top, body)
+    # Only a `break` leads to the code after `while true`.
+    is_endless = isinstance(loop, nodes.While) and [*loop.condition] == ["const", True]
+    ends[_Way.ON] = ends.pop(_Way.BREAK, {}) | ({} if is_endless else at_top)
+    return ends
 
 
-def may_end(body: nodes.Block) -> bool:
-    """Return whether a branch can ever end."""
-    for statement in body:
-        if _has_exit(statement):
-            return True
-        if _is_endless(statement):
-            return False
-    return True
+def _of_try(node: nodes.Try) -> _Ends:
+    body = _of_block(node.body)
+    # A `catch` follows a `fail` or a failed step. The error may also be one that none catches, so `FAIL` stays.
+    failed = body[_Way.FAIL] | _WORK
+    guarded = _either(body, *(_of_block(each.body, failed) for each in node.catches))
+    final, ends = _of_block(node.final), []
+    for way, last in guarded.items():
+        # After `finally`, the code ends in the way in which it was about to.
+        resumed = _after(last, final)
+        at_end = resumed.pop(_Way.ON, {})
+        ends += [resumed, defaultdict(dict, {way: at_end})]
+    return _either(*ends)
 
 
-def _is_endless(statement: nodes.Statement) -> bool:
-    """Return whether a statement that has no exit never ends."""
-    match statement:
-        # `while true`, whose condition is ["const", True].
-        case nodes.While(condition=[_, True], body=body):
-            return not _breaks(body)
-        # A `try` counts only without a `catch`, which could continue after an error.
-        case nodes.Saga(body) | nodes.Try(body, []):
-            return any(map(_is_endless, body))
-        # Without `min` (`least`), the group needs all its branches.
-        case nodes.Parallel(limits=nodes.Limits(least=None), branches=branches):
-            return any(_is_endless(each) for branch in branches for each in branch.body)
-        case _:
-            return False
+def _of_arm(arm: nodes.RaceArm) -> _Ends:
+    if isinstance(arm, nodes.Branch):
+        return _of_branch(arm.body)
+    return _of_block(arm.body, _only(arm.source) if isinstance(arm, nodes.OnArm) else _WORK)
 
 
-def _has_exit(statement: nodes.Statement) -> bool:
-    return _breaks(statement) or any(isinstance(each, _EXITS) for each in parts(statement))
+def _of_branch(body: nodes.Block) -> _Ends:
+    """Return how a branch of an inner group can end. Its `give` ends only that branch."""
+    ends = _of_block(body)
+    ends[_Way.ON] = ends[_Way.ON] | ends.pop(_Way.GIVE, {})
+    return ends
 
 
-def _breaks(node: object) -> bool:
-    """Return whether a node has a `break` that leaves it, and not just a loop inside it."""
-    if isinstance(node, nodes.While | nodes.For) or not isinstance(node, tuple | list):
-        return False
-    return isinstance(node, nodes.Break) or any(map(_breaks, node))
+def _of_parallel(branches: list[_Ends], limits: nodes.Limits) -> _Ends:
+    # The failure of one branch can end the group, whatever the others still wait for.
+    ends = _either(*branches)
+    # With `min` (`least`), `tolerate` or outcomes, the group can go on although some branches have not succeeded.
+    options = limits.least, limits.failures, limits.failures_percent
+    if limits.returns_outcomes or any(each is not None for each in options):
+        return _either(ends, _going_on(ends[_Way.FAIL] | _WORK))
+    succeeding = [each[_Way.ON] for each in branches]
+    # These branches can end neither at once nor with a step, so the group needs a message for each.
+    needed = [waits for last in succeeding if len(waits := _waits(last)) == len(last)]
+    if not all(succeeding):
+        ends[_Way.ON] = {}
+    elif needed:
+        ends[_Way.ON] = _only(_Together(_waits(ends[_Way.ON]), needed))
+    return ends
+
+
+def _after(before: _Last, ends: _Ends) -> _Ends:
+    """Return the ``ends`` of some code, given what has blocked last ``before`` it. If that is empty, it never runs."""
+    found: _Ends = defaultdict(dict)
+    for way, last in ends.items() if before else ():
+        own = {key: each for key, each in last.items() if key not in _NOTHING}
+        found[way] = own if len(own) == len(last) else before | own
+    return found
+
+
+def _either(*alternatives: _Ends) -> _Ends:
+    found: _Ends = defaultdict(dict)
+    for ends in alternatives:
+        for way, last in ends.items():
+            found[way].update(last)
+    return found
+
+
+def _going_on(last: _Last) -> _Ends:
+    return defaultdict(dict, {_Way.ON: last})
+
+
+def _only(wait: object) -> _Last:
+    return {id(wait): wait}
+
+
+def _waits(last: _Last) -> list[object]:
+    """Return the waits for a message, leaving out `_NOTHING` and `_WORK`."""
+    return [each for each in last.values() if not isinstance(each, str)]
 
 
 def parts(node: object) -> Iterator[object]:

@@ -213,15 +213,17 @@ class Scope:
 class Evaluator:
     """Evaluates expressions for one query, within one budget of `EXPRESSIONS_MAX`.
 
-    The value of a generator is normally its last waits. With ``finds_all``, it is all its waits.
+    The value of a generator is normally its last waits. With ``finds_all``, it is all its waits. With
+    ``finds_failures``, its `failures` are added.
     """
 
-    def __init__(self, *, finds_all: bool = False) -> None:
+    def __init__(self, *, finds_all: bool = False, finds_failures: bool = False) -> None:
         self._finds_all = finds_all
         self._expressions_left, self._nesting = EXPRESSIONS_MAX, 0
         self._namesakes: dict[tuple[str, int], list[MethodType]] = {}
         """The methods of each name that were found from a module, which is identified by its globals."""
         self._is_in_namesake = False
+        self._finds_failures = finds_failures
 
     # ------------------------------------------------------------------ generators
     def ending(self, scope: Scope, exits: Iterable[int]) -> Ending:
@@ -229,6 +231,15 @@ class Evaluator:
         effects, may_pass = self._last_effects(scope, exits)
         inlets = {each for each in effects if type(each) is Inlet}
         return Ending(inlets, may_pass, may_end_in_step=len(inlets) < len(effects))
+
+    def failures(self, scope: Scope) -> set[Inlet]:
+        """Return the inlets of the waits after which a helper or a group that a generator has yet to yield can raise.
+
+        In ``yield from check_withdrawal(); yield from ship()``, the error of the first helper skips the second.
+        """
+        ahead = scope.function.reachable(scope.start, with_handlers=True)
+        yielded = (self._yielded(scope, n) for n in sorted(ahead & scope.function.yields.keys()))
+        return {it for each in yielded for it in each if type(it) is Inlet and it.is_failing}
 
     def may_block(self, scope: Scope) -> bool:
         """Return whether a generator may still yield an effect that takes time, unless an exception is raised."""
@@ -558,6 +569,8 @@ class Evaluator:
         effects, may_pass = self._last_effects(scope, [*function.returns, *function.raises])
         if function.raises and not self._finds_all:
             effects |= failing(self.ending(scope, function.raises).inlets)
+        if self._finds_failures:
+            effects |= self.failures(scope)
         return [*effects, *([_Effect.INSTANT] if may_pass else [])] or [_Effect.STEP]
 
     def _create_effect(self, kind: Any, call: Call, scope: Scope) -> Iterable[Inlet | _Effect]:

@@ -90,8 +90,12 @@ def last_inlets(generator: object, inner: Iterable[Inlet] = ()) -> set[Inlet]:
     if isinstance(scopes := _scopes(generator), Declared):
         return {*scopes.last()}
     # The last waits of the frames seen so far, on their way to a `return` and to a `raise`.
-    evaluator, before_return, before_raise = Evaluator(), {*inner}, set[Any]()
+    evaluator, before_return = Evaluator(), {*inner}
+    before_raise = {each for each in before_return if each.is_failing}
+    # This search looks at every yield. It has a budget of its own, so that it cannot use up that of the last waits.
+    thorough = Evaluator(finds_failures=True)
     for scope in scopes:
+        before_raise |= thorough.failures(scope)
         # `ending` gives the `inlets` of the last waits before those instructions. Its `may_pass` says that some path
         # gets there without any effect that takes time.
         returning = evaluator.ending(scope, scope.function.returns)
@@ -103,14 +107,18 @@ def last_inlets(generator: object, inner: Iterable[Inlet] = ()) -> set[Inlet]:
     return before_return | failing(before_raise)
 
 
-def may_end_at_once(generator: object) -> bool:
-    """Return whether a generator can end as soon as the effect at which it is suspended has."""
+def ends_at_once(generator: object, *, is_failing: bool) -> tuple[bool, bool]:
+    """Return whether a generator can end, and whether it can raise, as soon as the effect that suspends it has ended.
+
+    ``is_failing`` says that this effect may raise.
+    """
     if isinstance(scopes := _scopes(generator), Declared):
-        return any(
-            scopes.last()
-        )  # A language states its last waits, but not which of them is running.
-    current = Inlet("current", "")
-    return any(each.kind == current.kind for each in last_inlets(generator, {current}))
+        # A language states its last waits, but not which of them is running.
+        may_end_now = any(scopes.last())
+        return may_end_now, may_end_now
+    current = Inlet("current", "", is_failing=is_failing)
+    found = [each for each in last_inlets(generator, {current}) if each.kind == current.kind]
+    return bool(found), any(each.is_failing for each in found)
 
 
 def needs_message(generator: object) -> bool:

@@ -180,6 +180,24 @@ def both_unless_refused():
         return
 
 
+def ship_unless_refused(flow):
+    try:
+        yield from flow
+        yield from ship()
+    except WorkflowFailed:
+        return
+
+
+def both():
+    yield from Parallel(None, refuse_after_withdrawal(), remind_then("other"))
+    yield from ship()
+
+
+def refuse_after_race():
+    yield from withdrawable()
+    raise WorkflowFailed("Withdrawn")
+
+
 def later(flow):
     yield from ship()
     yield from flow
@@ -210,6 +228,16 @@ GROUPS = {
     "parallel of scopes": (lambda: Parallel(None, scoped("withdraw"), scoped("other")), "approved"),
     "parallel that fails": (both_unless_refused, "busy"),
     "later parallel that fails": (lambda: later(both_unless_refused()), "busy"),
+    "parallel that fails before a step": (lambda: ship_unless_refused(both()), "busy"),
+    "later failure before a step": (lambda: ship_unless_refused(later(both())), "busy"),
+    "race that fails a parallel": (
+        lambda: ship_unless_refused(Parallel(None, refuse_after_race(), ReceiveSignal("other"))),
+        "busy",
+    ),
+    "tolerated failure": (
+        lambda: Parallel(None, refuse_after_withdrawal(), ReceiveSignal("other")).tolerate(),
+        "approved",
+    ),
     "race before a step": (then_ship, "approved"),
     "parallel": (lambda: Parallel(None, remind_then("withdraw"), ship()), "busy"),
     "parallel that needs more": (
