@@ -51,5 +51,5 @@ class PassiveExecutor(Executor):
     def load_evicted(self, run_id: RunId) -> None:
         """Do nothing: this node replays no run."""
 
-    def on_new_offers(self) -> None:
-        """Do nothing: this node owns no run."""
+    def retry_bars(self) -> None:
+        """Do nothing. Other nodes call activities here, to write *bars*: rows that block late database commits."""
