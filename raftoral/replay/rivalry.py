@@ -115,7 +115,13 @@ def rivals_of(
     path = own.path
     open_now, ahead = set[Inlet](), later_rivals(replay, path)
     is_subscribing, deciding, busy = False, NO_MESSAGES, []
-    for rival in rival_branches(replay, path, _may_win):
+
+    def may_end_contest(branch: Branch) -> bool:
+        if branch.cancelling or lookahead.may_end(branch.generator):
+            return not branch.cancelling
+        return has_earlier() and lookahead.may_raise_in_call(branch.generator)
+
+    for rival in rival_branches(replay, path, may_end_contest):
         waits = [branch.blocked for branch in live_branches(rival)]
         for wait in waits:
             if isinstance(wait, SignalWait | UpdateWait | CallbackWait) and wait.path != path:

@@ -40,6 +40,8 @@ class _Way(Enum):
     GIVE = auto()
     RETURN = auto()
     FAIL = auto()
+    LIMIT = auto()
+    """A `while` exceeds its limit. A `catch` can follow, but if none does, this is not counted as the branch's end."""
 
 
 _WAY_OUT: Final[dict[type, _Way]] = {
@@ -72,12 +74,16 @@ class _Together(NamedTuple):
 
 def last_waits(body: nodes.Block) -> list[object]:
     """Return the waits after which a branch can end without another statement that blocks."""
-    return [wait for last in _of_block(body).values() for wait in _waits(last)]
+    return [wait for last in _at_exits(body) for wait in _waits(last)]
 
 
 def may_end(body: nodes.Block) -> bool:
     """Return whether a branch can ever end."""
-    return any(_of_block(body).values())
+    return any(_at_exits(body))
+
+
+def _at_exits(body: nodes.Block) -> list[_Last]:
+    return [last for way, last in _of_block(body).items() if way is not _Way.LIMIT]
 
 
 def inlets(waits: list[object], frame: Frame) -> frozenset[Inlet]:
@@ -158,6 +164,8 @@ def _of_loop(loop: nodes.For | nodes.While) -> _Ends:
     # An iteration follows either the code before the loop, or another iteration.
     at_top = _NOTHING | body.pop(_Way.ON, {}) | body.pop(_Way.CONTINUE, {})
     ends = _after(at_top, body)
+    if isinstance(loop, nodes.While):
+        ends[_Way.LIMIT] = ends[_Way.LIMIT] | at_top
     # Only a `break` leads to the code after `while true`.
     is_endless = isinstance(loop, nodes.While) and [*loop.condition] == ["const", True]
     ends[_Way.ON] = ends.pop(_Way.BREAK, {}) | ({} if is_endless else at_top)
@@ -166,8 +174,11 @@ def _of_loop(loop: nodes.For | nodes.While) -> _Ends:
 
 def _of_try(node: nodes.Try) -> _Ends:
     body = _of_block(node.body)
-    # A `catch` follows a `fail` or a failed step. The error may also be one that none catches, so `FAIL` stays.
-    failed = body[_Way.FAIL] | _WORK
+    # A `catch` follows a `fail`, a loop's limit or a failed step.
+    failed = body[_Way.FAIL] | body[_Way.LIMIT] | _WORK
+    # Only a bare `catch` surely lets no `fail` through.
+    if any(not each.names for each in node.catches):
+        del body[_Way.FAIL]
     guarded = _either(body, *(_of_block(each.body, failed) for each in node.catches))
     final, ends = _of_block(node.final), []
     for way, last in guarded.items():
@@ -194,11 +205,14 @@ def _of_branch(body: nodes.Block) -> _Ends:
 def _of_parallel(branches: list[_Ends], limits: nodes.Limits) -> _Ends:
     # The failure of one branch can end the group, whatever the others still wait for.
     ends = _either(*branches)
-    # With `min` (`least`), `tolerate` or outcomes, the group can go on although some branches have not succeeded.
-    options = limits.least, limits.failures, limits.failures_percent
-    if limits.returns_outcomes or any(each is not None for each in options):
+    # With `min` (`least`), so can one success.
+    if limits.least is not None:
         return _either(ends, _going_on(ends[_Way.FAIL] | _WORK))
     succeeding = [each[_Way.ON] for each in branches]
+    # A group that tolerates failures goes on after a failed branch too.
+    if limits.returns_outcomes or (limits.failures, limits.failures_percent) != (None, None):
+        succeeding = [each[_Way.ON] | each[_Way.FAIL] | each[_Way.LIMIT] for each in branches]
+        ends = _either(ends, *map(_going_on, succeeding))
     # These branches can end neither at once nor with a step, so the group needs a message for each.
     needed = [waits for last in succeeding if len(waits := _waits(last)) == len(last)]
     if not all(succeeding):

@@ -239,7 +239,9 @@ class Evaluator:
         """
         ahead = scope.function.reachable(scope.start, with_handlers=True)
         yielded = (self._yielded(scope, n) for n in sorted(ahead & scope.function.yields.keys()))
-        return {it for each in yielded for it in each if type(it) is Inlet and it.is_failing}
+        found = {it for each in yielded for it in each if type(it) is Inlet and it.is_failing}
+        # Once the budget is used up, any of the helpers that were not read may be one that raises.
+        return found if self._expressions_left > 0 else found | failing(ANY_WAIT)
 
     def may_block(self, scope: Scope) -> bool:
         """Return whether a generator may still yield an effect that takes time, unless an exception is raised."""

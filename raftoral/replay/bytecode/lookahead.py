@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from raftoral.replay.bytecode.evaluation import Evaluator, Scope, failing
-from raftoral.replay.bytecode.reach import reachable_waits
+from raftoral.replay.bytecode.reach import can_reach_raise, reachable_waits
 from raftoral.replay.inlets import ANY_TEXT, Inlet
 
 if TYPE_CHECKING:
@@ -40,6 +40,7 @@ class Declared(NamedTuple):
 
 
 _DECLARED: Final[WeakKeyDictionary[Any, Declared]] = WeakKeyDictionary()
+_MAY_RAISE: Final[WeakKeyDictionary[Any, bool]] = WeakKeyDictionary()
 
 
 def declare[G](generator: G, declared: Declared) -> G:
@@ -76,6 +77,19 @@ def may_end(generator: object) -> bool:
         if ahead.isdisjoint(scope.function.returns):
             return False  # This frame loops forever, so its callers never continue.
     return True
+
+
+def may_raise_in_call(generator: object) -> bool:
+    """Return whether a generator can come to a ``raise`` in a function that it has yet to call.
+
+    A listener's ``while True`` has no exit, but calls ``check(note)``, which refuses a bad note. The search is costly
+    and covers the whole loop, so it is made once for each generator.
+    """
+    if type(generator) is not GeneratorType or isinstance(scopes := _scopes(generator), Declared):
+        return False
+    if generator not in _MAY_RAISE:
+        _MAY_RAISE[generator] = can_reach_raise(scopes)
+    return _MAY_RAISE[generator]
 
 
 def is_last(generator: object) -> bool:

@@ -54,18 +54,28 @@ type _Namespace = Mapping[str, Any]
 
 def reachable_waits(scopes: Sequence[Scope]) -> set[Inlet]:
     """Return the inlets of all waits that some suspended frames can create or get hold of."""
+    return _search_from(scopes).inlets
+
+
+def can_reach_raise(scopes: Sequence[Scope]) -> bool:
+    """Return whether some suspended frames can get at code of the application that has a ``raise``."""
+    return _search_from(scopes).has_raise
+
+
+def _search_from(scopes: Sequence[Scope]) -> _Search:
     # The packages of these frames count as the application, even if they are installed like a library.
     search = _Search({str(each.globals.get("__name__")).partition(".")[0] for each in scopes})
     for scope in scopes:
         search.add_frame(scope)
     search.run()
-    return search.inlets
+    return search
 
 
 class _Search:
     def __init__(self, packages: set[str]) -> None:
         self._packages = packages - sys.stdlib_module_names - {"raftoral"}
         self.inlets: set[Inlet] = set()
+        self.has_raise = False
         self._todo: list[Any] = []
         self._seen: dict[int, Any] = {}
         """The visited objects by their `id`, since hashing one could run the application's code."""
@@ -147,6 +157,8 @@ class _Search:
     def _add_code(self, scope: Scope) -> None:
         """Collect the waits that some code creates, and follow the names that it uses and the functions inside it."""
         names: list[str] = []
+        ahead = scope.function.reachable(scope.start, with_handlers=False)
+        self.has_raise |= not ahead.isdisjoint(scope.function.raises)
         for each in scope.function.instructions_after(scope.start):
             if type(each.argval) is CodeType:
                 self._add_code(Scope(each.argval, scope.globals, {}, outer=scope))

@@ -285,6 +285,7 @@ async def test_no_step_follows_an_earlier_message_with_a_computed_name(first, is
         "race {\n on withdraw { }\n after 1h { }\n }",
         "try { compute work(2) best_effort } catch Broken { await withdraw }",
         "while true max 9 {\n await withdraw\n if 1 < 2 { break }\n }",
+        "try {\n while true max 1 { await withdraw }\n } catch { }",
         *(
             f"try {{\n {failing}\n compute work(60) best_effort\n }} catch Broken {{ }}"
             for failing in (

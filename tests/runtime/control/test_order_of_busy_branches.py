@@ -342,3 +342,31 @@ async def test_the_timers_of_branches_that_cannot_win_keep_firing():
         await node.signal("r", "b")
         assert (await node.reaches("r", "completed", 40)).result == "a"
     assert len(BEATS) >= 4
+
+
+def check(note):
+    if note == "bad":
+        raise WorkflowFailed("BadNote")
+
+
+def checked_notes():
+    while True:
+        check((yield from ReceiveSignal("note")))
+
+
+@durable
+def listening():
+    try:
+        won = yield from Race("race", notes=checked_notes(), busy=remind_then("withdraw"))
+    except WorkflowFailed:
+        return "refused"
+    return won.name
+
+
+@virtual
+async def test_a_listener_that_can_raise_does_not_overtake():
+    async with virtual_node(Registry.of(listening, work)) as node:
+        await started(node, listening)
+        await node.signal("r", "withdraw")
+        await node.signal("r", "note", "bad")
+        assert (await node.reaches("r", "completed", 30)).result == "busy"
