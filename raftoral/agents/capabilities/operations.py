@@ -130,12 +130,13 @@ class Operations:
 
     def note_tool_call(self) -> None:
         """Record that a call acts on the operations so far, except for those of parallel calls."""
-        calls, own = f"{self._scope.part}/", current().part
-        # Only the operations of the latest request's other tool calls stay pending.
+        in_request, this_call = f"{self._scope.part}/", current().part
+        # Suppose that the model calls two tools at once. The first does not act on the operations of the second, so
+        # those stay pending. Their scope is nested in the latest request, and this call is not inside it.
         self._pending = [
             each
             for each in self._pending
-            if each.scope.startswith(calls) and not is_inside(own, [each.scope])
+            if each.scope.startswith(in_request) and not is_inside(this_call, [each.scope])
         ]
 
     def note_tool_result(self) -> None:
@@ -156,7 +157,8 @@ class Operations:
         """Return the stored JSON data of an operation, or else run and store it. A wait has no ``capability``."""
         if current().part in self._returned:
             return await body()
-        scope = self._scope if current().part in self._turn_parts else current()
+        is_outside_request_and_call = current().part in self._turn_parts
+        scope = self._scope if is_outside_request_and_call else current()
         name = f"~operation.{quote(name, safe='')}.{digest_arguments(arguments)[:16]}"
         # Number equal operations in one scope. `shared` returns the same counter throughout an attempt.
         numbers = scope.memory.shared(_numbers)
@@ -168,7 +170,8 @@ class Operations:
             # "inner" lists the tool calls that the operation makes itself (`raftoral.agents.inner_calls`).
             stored = {"inner": []}
             # A node that stops lets an operation finish, but not a wait, which may take days.
-            with nullcontext() if capability is None else memory.in_progress(part):
+            is_wait = capability is None
+            with nullcontext() if is_wait else memory.in_progress(part):
                 # Raise before the work starts if its result could not be stored.
                 memory.recall(part)
                 with inner_calls.collect(part, stored["inner"]):
@@ -186,28 +189,23 @@ class Operations:
         If a capability has raised the error, only its own operations are forgotten. None are after an *outage*, where a
         service was down or busy: their results are then not what made the turn fail.
         """
+        of_raiser = self._pending_of_raiser(error)
+        if _failed_by_outage(error, is_from_capability=bool(of_raiser)):
+            return
+        # Forgetting may reach a limit, so start with the latest operations, which are the likeliest causes.
+        with suppress(LimitExceeded):
+            for each in reversed(of_raiser or self._pending):
+                # The part stays after all if the activity catches this error and goes on.
+                self._outer.memory.forget_unless_handled(each.part, self._outer.part, error)
+
+    def _pending_of_raiser(self, error: Exception) -> list[_Pending]:
+        """Return the pending operations of the capability that has raised an error; none if other code has."""
         # A capability has raised the error if it is `self` in the traceback's innermost frame.
         *_, (frame, _) = walk_tb(error.__traceback__)
-        raiser, own = frame.f_locals.get("self"), []
-        if isinstance(raiser, AbstractCapability):
-            own = [each for each in self._pending if each.capability == raiser.id]
-        kind = kind_of_error(error)
-        # `LOST` is the kind of an error after which the work may be done, as when no response came. That normally means
-        # an outage. But a capability's own error gets that kind too if it is raised while a library reads a response.
-        # If that error has a `retry_after`, and no outage among its causes, it is the capability's refusal, such as
-        # "the budget is used up".
-        asks_for_retry = outcomes.asks_for_retry(error, "") and not outcomes.declared_outcome(error)
-        is_refusal = own and asks_for_retry and not any(map(_is_outage, causes_of(error)[1:]))
-        if isinstance(error, _OUTAGES) or (kind == ErrorKind.LOST and not is_refusal):
-            return
-        # A `TEMPORARY` kind says that a service was busy or was not reached. That is an outage too, unless a capability
-        # with pending operations has raised the error.
-        if own or kind not in TEMPORARY:
-            # Forgetting may reach a limit, so start with the latest operations, which are the likeliest causes.
-            with suppress(LimitExceeded):
-                for each in reversed(own or self._pending):
-                    # The part stays after all if the activity catches this error and goes on.
-                    self._outer.memory.forget_unless_handled(each.part, self._outer.part, error)
+        raiser = frame.f_locals.get("self")
+        if not isinstance(raiser, AbstractCapability):
+            return []
+        return [each for each in self._pending if each.capability == raiser.id]
 
 
 @contextmanager
@@ -223,6 +221,31 @@ def storing_in(operations: Operations | None) -> Iterator[None]:
 def kind_of_error(error: Exception) -> str:
     """Return the `ErrorKind` of an error, as it is classified for a step that does not list it in ``raises``."""
     return kinds_of(error, kind_of_failure(to_stored_failure(error, explained=True)))[0]
+
+
+def _failed_by_outage(error: Exception, *, is_from_capability: bool) -> bool:
+    """Return whether a turn has failed because a service was down or busy.
+
+    ``is_from_capability`` means that a capability with pending operations has raised the error.
+    """
+    kind = kind_of_error(error)
+    # The error has a `retry_after`, and no `outcome` attribute that states what has become of the work.
+    asks_for_retry = outcomes.asks_for_retry(error, finding="") and not outcomes.declared_outcome(
+        error
+    )
+    # A *refusal* is the capability's own decision, such as "the budget is used up, try again in an hour".
+    is_refusal = (
+        is_from_capability and asks_for_retry and not any(map(_is_outage, causes_of(error)[1:]))
+    )
+    if isinstance(error, _OUTAGES):
+        return True
+    # `LOST` normally means that a service has not responded. But a refusal gets that kind too if it is raised while a
+    # library reads a response.
+    if kind == ErrorKind.LOST:
+        return not is_refusal
+    # A `TEMPORARY` kind normally means that a service was busy or was not reached. But a capability that raises such an
+    # error may have derived it from a stored result, such as the budget.
+    return kind in TEMPORARY and not is_from_capability
 
 
 def _is_outage(error: BaseException) -> bool:

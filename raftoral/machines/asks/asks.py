@@ -156,9 +156,9 @@ def _post_for_topic(context: CommandContext, run: Run, event: history.RunAsked) 
     # The step of a hub's own code, whose target is the bare prefix of the hubs' ids. Its name, such as "expire
     # 604800000 must_read", has the topic's settings: for how many milliseconds to `keep` events, and whether a run must
     # read each. They are in the name because the group can read that even if the run is encrypted.
-    if event.target == topic_ids.PREFIX and (keep := topic_ids.keep_in(event.name)):
+    if event.target == topic_ids.PREFIX and (keep_ms := topic_ids.keep_in(event.name)):
         hubs.set_must_read(txn, run.id, must_read=event.name.endswith(topic_ids.MUST_READ))
-        hubs.drop_expired(context, run.id, keep)
+        hubs.drop_expired(context, run.id, keep_ms)
         _put(txn, run, event.path, unsent)
         _reply_to_hub(context, run, event.path, unsent)
     elif step == topic_ids.SUBSCRIBE:
@@ -168,8 +168,9 @@ def _post_for_topic(context: CommandContext, run: Run, event: history.RunAsked) 
             _reply_here(context, run, event.path, unsent, value=None)
         else:
             # The message's number becomes the subscription's token, which the hub sends with each event.
-            token, request = _send(context, run, event), history.encode(event, floats=True)
-            subscriptions.add(txn, run.id, event.target, subscriptions.Subscription(token, request))
+            token = _send(context, run, event)
+            subscription = subscriptions.Subscription(token, history.encode(event, floats=True))
+            subscriptions.add(txn, run.id, event.target, subscription)
     else:
         if step == topic_ids.UNSUBSCRIBE:
             subscriptions.end(txn, run.id, event.target)
@@ -179,11 +180,8 @@ def _post_for_topic(context: CommandContext, run: Run, event: history.RunAsked) 
 def wake_hub(context: CommandContext, run: Run) -> None:
     """Reply to the step in which a hub without events waits, if it now has one or has no subscriber left."""
     for path, ask in open_asks(context.txn, run.id).items():
-        if (
-            ask.target == topic_ids.PREFIX
-            and not ask.value
-            and _reply_to_hub(context, run, path, ask)
-        ):
+        is_waiting_hub_step = ask.target == topic_ids.PREFIX and not ask.value
+        if is_waiting_hub_step and _reply_to_hub(context, run, path, ask):
             # The hub has work now, so clear the mark by which a node would put off loading it.
             idle_runs.wake(context.txn, run)
 
@@ -221,14 +219,12 @@ def request_again(context: CommandContext, run_id: RunId) -> None:
 
 def resend_refused(context: CommandContext, run: Run) -> None:
     """Post the asks again for which a run has parked."""
-    # Log entries from before the feature "parked_starts" resend only the asks that got `FITS_LATER`. Later ones resend
-    # every ask that the target's code has refused.
-    refused = {
-        path: ask
-        for path, ask in open_asks(context.txn, run.id).items()
-        if (ask.value == FITS_LATER or (ask.refusal and context.supports("parked_starts")))
-        and not ask.is_withdrawn
-    }
+    refused = {}
+    for path, ask in open_asks(context.txn, run.id).items():
+        # In a cluster without the feature "parked_starts", only the asks that got `FITS_LATER` are sent again.
+        is_refused = ask.value == FITS_LATER or (ask.refusal and context.supports("parked_starts"))
+        if is_refused and not ask.is_withdrawn:
+            refused[path] = ask
     _post_again(context, run, refused)
 
 
@@ -254,13 +250,12 @@ def on_reply(context: CommandContext, command: commands.ReplyToAsk) -> Result:
         raise UsageError(str(error)) from None
     run = runs.find(context.txn, command.run_id)
     ask = find(context.txn, command.run_id, command.path)
-    # The step has ended, has its reply already, or was sent again since.
-    if (
-        run is None
-        or ask is None
-        or ask.value
-        or (ask.id, ask.number) != (command.id, command.number)
-    ):
+    # The run or the step has ended.
+    if run is None or ask is None:
+        return ok_result("dropped")
+    has_reply = bool(ask.value)
+    is_for_earlier_message = (ask.id, ask.number) != (command.id, command.number)
+    if has_reply or is_for_earlier_message:
         return ok_result("dropped")
     replied = ask._replace(ok=command.ok, value=command.value, outcome=command.outcome)
     # The reply may be too large for a sender that an early release has started, which keeps that release's lower limit

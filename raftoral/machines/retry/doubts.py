@@ -46,24 +46,30 @@ def must_withhold(reader: Reader, run: Run, wait: ComputeWait, call: bytes, key:
     ``wait`` is that step, and ``call`` its packed activity name and arguments. ``key`` is the stored form of the key
     that the code has chosen for it, or empty if the key is generated.
     """
-    # ``step`` is the record from before the retry. ``options`` are those with which the code now calls the activity.
-    # ``wait.rules`` has the flags for the behaviour of the release that started the run.
+    # `step` is the record from before the retry, and None if no retry has dropped this step.
     step, options = reuse.find(reader, run.id, wait.path), wait.effect.options
-    # No retry has dropped the step, the run is too old to record outcomes, or the step is a compensation.
-    if step is None or not wait.rules.records_outcomes or wait.path.startswith(UNDO):
+    # A run keeps the `rules` of the release that started it. An early one did not record which steps are in doubt.
+    if step is None or not wait.rules.records_outcomes:
         return False
-    # `step.answer` is the step's earlier end, if the retry reuses it. For a step in doubt, that is a failure which the
-    # code has caught. If the step also has a compensation (`undo`), its saga has already found out whether the step
-    # took effect, so no doubt remains.
-    if not _has_doubt(step) or (step.answer and options.undo is not None):
+    # A *compensation* is a step that undoes another. It is never withheld.
+    is_compensation = wait.path.startswith(UNDO)
+    if is_compensation or not _has_doubt(step):
         return False
-    # The key would change. Either the retry has demanded a new one, by storing a record with an empty call, or the code
-    # has chosen another: `step.key` is the digest (`identity`) of the key that it chose before.
-    if not step.call or step.key != explicit_keys.identity(key):
+    # Suppose that `charge` has a compensation (`undo`), and that the code has caught its timeout. The retry then reuses
+    # that failure (`answer`). In order to decide on a refund, the run has already found out whether the card was
+    # charged, so no doubt remains.
+    if step.answer and options.undo is not None:
+        return False
+    # A retry demands a new key for a step by storing a record with an empty call.
+    is_new_key_demanded = not step.call
+    # `step.key` is the digest (`identity`) of the key that the code chose before. Both are empty for generated keys.
+    if is_new_key_demanded or step.key != explicit_keys.identity(key):
         return True
-    # A chosen key stays when the arguments change. A generated key stays only for the same call, unless the step is
-    # marked as allowing changed arguments.
-    return not (key or step.is_same_work(call, is_marked=options.any_arguments))
+    # The code has chosen the same key again, and that is sent whatever the arguments are.
+    if key:
+        return False
+    # A generated key stays only for the same call, unless the step is marked as allowing changed arguments.
+    return not step.is_same_work(call, is_marked=options.any_arguments)
 
 
 def _has_doubt(step: ReusableStep) -> bool:
@@ -110,9 +116,12 @@ def remaining(
     """
     records = {}
     for end in dropped:
-        # Only an activity with a recorded outcome can be in doubt. A failure that the code has handled is not attempted
-        # again, and its record keeps the whole event.
-        if type(end) is not ActivityEnded or not end.outcome or end.path in cut.handled:
+        # Only an activity with a recorded outcome can be in doubt.
+        if type(end) is not ActivityEnded or not end.outcome:
+            continue
+        # The code has caught this failure, so the retry reuses it. The step's new record then has the whole event, from
+        # which `_has_doubt` reads the doubt.
+        if end.path in cut.handled:
             continue
         # A withheld step has made no attempt, so it keeps the record of the call that is in doubt.
         if is_withheld(end):

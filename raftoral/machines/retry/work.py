@@ -60,13 +60,13 @@ def lasting_work(events: Sequence[Event]) -> set[int]:
     # `outcomes` says of each activity, by path, whether it may have had an effect.
     outcomes, unfinished = step_outcomes(events), unfinished_children(events)
     # Clean-up is what the code does while an exception propagates, as in a `finally` block.
-    withdrawn = compensated_steps(events) | cleanup_steps(events)
+    undone_or_cleanup = compensated_steps(events) | cleanup_steps(events)
     last_of_step = {path_of(event): at for at, event in enumerate(events)}
 
     def is_work(at: int, event: Event) -> bool:
         path = path_of(event)
         # A path that starts with `UNDO` is that of a compensation, which takes work back.
-        if path in withdrawn or path.startswith(UNDO):
+        if path in undone_or_cleanup or path.startswith(UNDO):
             return False
         if path in outcomes:
             # An activity counts once, at its last event.
@@ -107,15 +107,13 @@ def may_have_worked(run_id: str) -> Generator[Read, Generation | None, bool]:
         if (generation := (yield request)) is None:
             return True
         events = [*map(decode, generation.events)]
-        # An attempt that is still running has recorded no result. So a run that was terminated, or whose history has
-        # not ended (with a `GenerationEnd`), may have done work that its history does not show.
-        match events[-1]:
-            case RunEnded("terminated"):
-                return True
-            case last if not isinstance(last, GenerationEnd) or lasting_work(events):
-                return True
-            case _:
-                pass
+        # An attempt records nothing until it ends. So a run that is still live, or that was terminated in the middle of
+        # an attempt, may have done work that its history does not show.
+        last = events[-1]
+        is_live = not isinstance(last, GenerationEnd)
+        is_terminated = isinstance(last, RunEnded) and last.status == "terminated"
+        if is_terminated or is_live or lasting_work(events):
+            return True
         children = {*unfinished_children(events).values()} - seen
         seen |= children
         pending += map(Read, sorted(children))

@@ -32,6 +32,11 @@ if TYPE_CHECKING:
     from raftoral.machines.context import CommandContext
     from raftoral.machines.records.runs import Run
 
+_TIME_BYTES: Final = 8
+"""The length of the start time in a key of an index."""
+_BATCH_MAX: Final = 10_000
+"""The most runs that one `CountRuns` adds."""
+
 
 class Range(NamedTuple):
     """The runs of one facet that started in a period, with bounds as in `Filter`."""
@@ -119,22 +124,24 @@ def runs_in(
     without reading their records.
     """
     prefix = keyspace.LISTS + wanted.facet
+    id_offset = len(prefix) + _TIME_BYTES
+    # The scan goes backwards from `start`, or from the newest run if that is empty.
     start = cursor_key = b""
     if before is not None:
         cursor_time, cursor_id = before
         start = cursor_key = prefix + keyspace.u64(cursor_time) + cursor_id.encode()
     if wanted.started_before is not None:
         # The bare timestamp sorts before every run that started at that time.
-        last = prefix + keyspace.u64(wanted.started_before)
-        start = min(start or last, last)
+        period_end = prefix + keyspace.u64(wanted.started_before)
+        start = min(start, period_end) if start else period_end
     for key, _ in reader.scan(prefix, start, reverse=True):
         # The cursor's own run was on the previous page.
         if key == cursor_key:
             continue
-        started = keyspace.number_of(key[len(prefix) : len(prefix) + 8])
+        started = keyspace.number_of(key[len(prefix) : id_offset])
         if wanted.started_from is not None and started < wanted.started_from:
             return
-        run_id = RunId(key[len(prefix) + 8 :].decode())
+        run_id = RunId(key[id_offset:].decode())
         if hidden and topic_ids.is_hub_id(run_id) and topic_ids.workflow_of(run_id) in hidden:
             continue
         if (run := runs.find(reader, run_id)) is not None:
@@ -171,7 +178,7 @@ def count_runs(context: CommandContext, command: CountRuns) -> Result:
     Earlier releases kept neither, so the runs from before an upgrade are added by a series of these commands. See
     `counters` and `parent_index` in `raftoral.machines.records`.
     """
-    txn, limit = context.txn, max(1, min(command.limit, 10_000))
+    txn, limit = context.txn, max(1, min(command.limit, _BATCH_MAX))
     for run in _next_batch(txn, counters.CURSOR, limit):
         counters.add(txn, run, 1)
     # `supports` is false for a log entry from before the cluster had that feature. Such an entry must have the effect
@@ -195,6 +202,6 @@ def _next_batch(txn: Transaction, cursor_key: bytes, limit: int) -> Iterator[Run
     keys = [key for key, _ in islice(txn.scan(prefix, cursor + b"\0"), limit)]
     txn.put(cursor_key, keys[-1] if len(keys) == limit else counters.ALL)
     for key in keys:
-        run = runs.find(txn, RunId(key[len(prefix) + 8 :].decode()))
+        run = runs.find(txn, RunId(key[len(prefix) + _TIME_BYTES :].decode()))
         assert run is not None, "an index refers to a missing run"
         yield run
