@@ -22,6 +22,8 @@ A stored operation is in one of three states:
 - *pending*, from when it returns its result;
 - *kept*, once the agent has acted on it, by calling the model or a tool;
 - *forgotten*, if the turn fails while it is pending. `Operations._forget` has the exceptions.
+
+`Operations` also lets a tool call wait until the capabilities that listen to the agent's events have handled one.
 """
 
 from __future__ import annotations
@@ -73,13 +75,13 @@ class Operations:
 
     def __init__(self, run_id: str | None, start: str) -> None:
         self.run_id = run_id
-        # A context says under which name (`part`) results are stored, and its `memory` has the attempt's stored parts.
-        # `_outer` is the context in which the agent has started.
+        # `current()` is the context of the running code. Its `part` is the name of the part that this code runs in, and
+        # its `memory` holds the activity's stored parts. `_outer` is the context in which the agent has started.
         self._outer = current()
         self._scope = self._outer.inside(start)
         """The scope of the operations outside requests and calls."""
         self._turn_parts = {self._outer.part}
-        """The parts in which hooks run outside requests and calls."""
+        """The parts that enclose the whole turn. Code that runs directly in one is in no request and in no call."""
         self._pending: list[_Pending] = []
         """The operations on which the agent has not acted yet, the oldest first."""
         self._returned: set[str] = set()
@@ -155,6 +157,7 @@ class Operations:
         body: Callable[[], Awaitable[Any]],
     ) -> Any:
         """Return the stored JSON data of an operation, or else run and store it. A wait has no ``capability``."""
+        # Store nothing between a tool's return and the storing of its result; see `note_tool_result`.
         if current().part in self._returned:
             return await body()
         is_outside_request_and_call = current().part in self._turn_parts
@@ -167,17 +170,19 @@ class Operations:
         part, memory = scope.inside(name).part, scope.memory
         stored: Any = memory.peek(part)
         if stored is None:
-            # "inner" lists the tool calls that the operation makes itself (`raftoral.agents.inner_calls`).
+            # "inner" lists the tool calls that the operation makes itself, which store parts of their own.
             stored = {"inner": []}
-            # A node that stops lets an operation finish, but not a wait, which may take days.
+            # A node that stops lets a part that is `in_progress` finish. A wait may take days, so it is not marked.
             is_wait = capability is None
             with nullcontext() if is_wait else memory.in_progress(part):
-                # Raise before the work starts if its result could not be stored.
+                # `recall` is called only because it raises if no result could be stored, before the work is wasted.
                 memory.recall(part)
                 with inner_calls.collect(part, stored["inner"]):
                     stored["result"] = json.dumps(await body(), separators=(",", ":"))
         else:
+            # The operation is skipped, and so are its tool calls. Count them as made, so that they do not look lost.
             inner_calls.count_as_reached(stored["inner"])
+        # `remember` stores a new result under the scope. It marks an earlier one as used by this attempt.
         with memory.in_progress(part), entered(scope):
             await remember(name, lambda: stored)
         self._pending.append(_Pending(part, scope.part, capability))
@@ -220,6 +225,7 @@ def storing_in(operations: Operations | None) -> Iterator[None]:
 
 def kind_of_error(error: Exception) -> str:
     """Return the `ErrorKind` of an error, as it is classified for a step that does not list it in ``raises``."""
+    # `kinds_of` returns the kind for a step that does not list the error, and then that for one that does.
     return kinds_of(error, kind_of_failure(to_stored_failure(error, explained=True)))[0]
 
 
@@ -233,7 +239,8 @@ def _failed_by_outage(error: Exception, *, is_from_capability: bool) -> bool:
     asks_for_retry = outcomes.asks_for_retry(error, finding="") and not outcomes.declared_outcome(
         error
     )
-    # A *refusal* is the capability's own decision, such as "the budget is used up, try again in an hour".
+    # A *refusal* is the capability's own decision, such as "the budget is used up, try again in an hour". No
+    # outage may be among its causes, which `causes_of` lists after the error itself.
     is_refusal = (
         is_from_capability and asks_for_retry and not any(map(_is_outage, causes_of(error)[1:]))
     )

@@ -91,6 +91,7 @@ class OpenAsk(NamedTuple):
         """The name of the error, if the reply says that the target's code does not take the message; else ""."""
         if self.ok or not self.value or self.outcome != AttemptOutcome.NOT_STARTED:
             return ""
+        # `START_ERRORS` are "UnknownDefinition" and "InvalidInput": the code is missing, or rejects the payload.
         name = failure_name(unpack_trusted(self.value))
         return name if name in START_ERRORS and self.verb in ("signal", "update") else ""
 
@@ -124,8 +125,8 @@ def request(context: CommandContext, run: Run, event: history.RunAsked) -> Run:
         raise Refused("stale", f"step `{event.path}` was sent already")
     send_queue.check_capacity(context.txn)
     _post(context, run, event)
-    # `supports` is false for a log entry from before the cluster had that feature. Such an entry must have the effect
-    # that it had then, or replicas would differ.
+    # `supports("topics")` is false for a log entry that was written before the cluster had topics. Such an entry must
+    # keep the effect that it had then, or replicas would differ. The other uses of `supports` have the same reason.
     if subscriptions.step_name(event) == topic_ids.SUBSCRIBE and context.supports("topics"):
         # This flag tells later commands that the run may have subscriptions to look up.
         return run._replace(subscribes=True)
@@ -142,6 +143,7 @@ def _post(context: CommandContext, run: Run, event: history.RunAsked) -> None:
 def _send(context: CommandContext, run: Run, event: history.RunAsked) -> int:
     """Store the record of an ask, post its message, and return that message's number."""
     ask = OpenAsk(event.verb, event.target, event.id, number=0)
+    # The target's group will apply `command`. The payload travels beside it, in the encoded event.
     command = _command(run, event.path, ask).encode()
     message = send_queue.Ask(event.target, command, event=history.encode(event, floats=True))
     number = send_queue.post(context, message)
@@ -153,9 +155,9 @@ def _post_for_topic(context: CommandContext, run: Run, event: history.RunAsked) 
     """Handle an ask whose target belongs to a topic: a hub's own step, a `Subscribe`, an `Unsubscribe` or any other."""
     txn, step = context.txn, subscriptions.step_name(event)
     unsent = OpenAsk(event.verb, event.target, event.id, number=0)
-    # The step of a hub's own code, whose target is the bare prefix of the hubs' ids. Its name, such as "expire
-    # 604800000 must_read", has the topic's settings: for how many milliseconds to `keep` events, and whether a run must
-    # read each. They are in the name because the group can read that even if the run is encrypted.
+    # A hub's own code asks when its next event expires. That ask names no other run: its target is just the prefix of
+    # all hub ids. Its name, such as "expire 604800000 must_read", carries the topic's settings: how long to keep
+    # events, and whether each must be read. The group can read a name even if the run is encrypted.
     if event.target == topic_ids.PREFIX and (keep_ms := topic_ids.keep_in(event.name)):
         hubs.set_must_read(txn, run.id, must_read=event.name.endswith(topic_ids.MUST_READ))
         hubs.drop_expired(context, run.id, keep_ms)
@@ -167,7 +169,7 @@ def _post_for_topic(context: CommandContext, run: Run, event: history.RunAsked) 
         if earlier is not None and earlier.is_confirmed:
             _reply_here(context, run, event.path, unsent, value=None)
         else:
-            # The message's number becomes the subscription's token, which the hub sends with each event.
+            # The message's number identifies this subscription. The hub sends that token back with each event.
             token = _send(context, run, event)
             subscription = subscriptions.Subscription(token, history.encode(event, floats=True))
             subscriptions.add(txn, run.id, event.target, subscription)
@@ -182,7 +184,7 @@ def wake_hub(context: CommandContext, run: Run) -> None:
     for path, ask in open_asks(context.txn, run.id).items():
         is_waiting_hub_step = ask.target == topic_ids.PREFIX and not ask.value
         if is_waiting_hub_step and _reply_to_hub(context, run, path, ask):
-            # The hub has work now, so clear the mark by which a node would put off loading it.
+            # A node need not load a run that is marked as idle. The hub has a reply to handle, so clear that mark.
             idle_runs.wake(context.txn, run)
 
 
@@ -211,6 +213,7 @@ def request_again(context: CommandContext, run_id: RunId) -> None:
     """Post each ask without a reply again, after a recovery that may have lost the message or the reply."""
     if (run := runs.find(context.txn, run_id)) is None:
         return
+    # A hub may have lost this run's subscription too.
     if run.subscribes:
         subscriptions.request_again(context, run)
     if lost := {path: ask for path, ask in open_asks(context.txn, run_id).items() if not ask.value}:
@@ -230,6 +233,7 @@ def resend_refused(context: CommandContext, run: Run) -> None:
 
 def _post_again(context: CommandContext, run: Run, lost: dict[str, OpenAsk]) -> None:
     """Post the asks in ``lost`` again, in their first order, each in place of its earlier message."""
+    # An `OpenAsk` does not hold the payload, so take each request from the run's history.
     events = map(history.decode, runs.history(context.txn, run.id))
     requests = {each.path: each for each in events if isinstance(each, history.RunAsked)}
     for path in sorted(lost, key=lambda path: lost[path].number):
@@ -258,14 +262,14 @@ def on_reply(context: CommandContext, command: commands.ReplyToAsk) -> Result:
     if has_reply or is_for_earlier_message:
         return ok_result("dropped")
     replied = ask._replace(ok=command.ok, value=command.value, outcome=command.outcome)
-    # The reply may be too large for a sender that an early release has started, which keeps that release's lower limit
-    # for values. (Large values exist since the command `Piece` does.) The step then fails with the outcome `PARTIAL`:
-    # the target has done its work, and only the response is missing.
+    # A run keeps the size limit for values of the release that started it. So an old sender may be unable to store a
+    # newer target's reply. The step then fails with the outcome `PARTIAL`: the target has done its work, and only the
+    # response is missing. `Piece` is the command that carries large values, so it stands for that feature here.
     if context.supports(commands.Piece.tag) and is_too_large_for(context.txn, run, command.value):
         failure = ["LimitExceeded", waiters.too_large_text(command.value, VALUE_BYTES_MAX), {}]
         replied = ask._replace(ok=False, value=pack(failure), outcome=AttemptOutcome.PARTIAL.value)
     _put(context.txn, run, command.path, replied)
-    # If this is a hub's reply to a `Subscribe`, the subscription is in force.
+    # If this is a hub's reply to a `Subscribe`, the subscription is in force. For any other ask, this does nothing.
     if run.subscribes and command.ok:
         subscriptions.confirm(context.txn, run.id, ask.target, ask.number)
     idle_runs.wake(context.txn, run)

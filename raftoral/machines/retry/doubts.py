@@ -10,7 +10,8 @@ operator checks the provider, and retries with ``--new-key``. Until then, the do
 next.
 
 A retry drops the step's events from the history, and stores a `ReusableStep` for it instead
-(`raftoral.machines.retry.reuse`). The doubt is read from that record.
+(`raftoral.machines.retry.reuse`). The doubt is read from that record. `must_withhold` decides, `withheld_event` ends
+the step, and `remaining` carries the doubt into the next retry.
 """
 
 from __future__ import annotations
@@ -35,8 +36,8 @@ if TYPE_CHECKING:
 _WITHHELD: Final = AttemptOutcome.PARTIAL.value
 """The outcome that is recorded for a withheld step.
 
-It is not `AttemptOutcome.UNKNOWN`, because a *saga*, which undoes a failed run's steps, repeats such a step to learn
-whether it took effect. That would send the new key after all.
+`PARTIAL` says that some of the work may be done. `UNKNOWN` would be more exact. But before a failed run undoes its
+steps, it repeats those with an unknown outcome to learn whether they took effect, and that would send the new key.
 """
 
 
@@ -74,7 +75,8 @@ def must_withhold(reader: Reader, run: Run, wait: ComputeWait, call: bytes, key:
 
 def _has_doubt(step: ReusableStep) -> bool:
     """Return whether a dropped step may have taken effect, although the run has no result of it."""
-    # `answer` is the encoded event with which the step had ended, if the retry repeats that end.
+    # If the retry reuses the step's earlier end, `answer` is that event, and the doubt is read from it. Otherwise the
+    # step is to be attempted again, and the record has only the outcome of its last attempt.
     if step.answer and isinstance(end := decode(step.answer), ActivityEnded):
         return is_in_doubt(end) or is_withheld(end)
     # The outcome is `DONE` if the activity had returned, but its result could not be stored.
@@ -127,8 +129,9 @@ def remaining(
         if is_withheld(end):
             if (step := reuse.find(reader, run.id, end.path)) and _has_doubt(step):
                 records[end.path] = step
-        # A clean-up step, as in a `finally` block, runs again under a new key. If it is in doubt and was not
-        # compensated, its record gets that outcome too, so that it will be withheld.
+        # Suppose that `unlock()` in a `finally` block has timed out. A retry runs such clean-up again under a new key,
+        # and `new_key` alone would not show the doubt. So add the outcome, which will get the step withheld. That is
+        # not needed if the step was compensated (`undone`), since its effect is gone then.
         elif end.path in cut.cleanup and end.path not in cut.undone and is_in_doubt(end):
             records[end.path] = new_key._replace(outcome=end.outcome)
     return records

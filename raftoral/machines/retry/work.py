@@ -1,5 +1,8 @@
 """Finds a run's *lasting work*: what may have had an effect outside it, was not compensated, and is not clean-up.
 
+To *compensate* a step is to undo it with another step, such as a refund. *Clean-up* is what the code does while an
+exception propagates, as in a `finally` block. A *path* is the name of a step in its run.
+
 `charge_card` fails, and the code falls back on `send_invoice`. If the run is retried later, `charge_card` must not be
 attempted again, because the invoice is out. `raftoral.machines.retry.causes` has that rule, and this module finds what
 counts as work for it: activities that may have taken effect, children, completed callbacks, received signals and
@@ -59,7 +62,6 @@ def lasting_work(events: Sequence[Event]) -> set[int]:
     """Return the positions of the lasting work in a history, except for the `unfinished_children`."""
     # `outcomes` says of each activity, by path, whether it may have had an effect.
     outcomes, unfinished = step_outcomes(events), unfinished_children(events)
-    # Clean-up is what the code does while an exception propagates, as in a `finally` block.
     undone_or_cleanup = compensated_steps(events) | cleanup_steps(events)
     last_of_step = {path_of(event): at for at, event in enumerate(events)}
 
@@ -71,13 +73,15 @@ def lasting_work(events: Sequence[Event]) -> set[int]:
         if path in outcomes:
             # An activity counts once, at its last event.
             return at == last_of_step[path] and outcomes[path].may_have_effect
-        # These count only if they have succeeded (`ok`). `UpdateAnswered` is an update that was handled at once. Any
-        # other update is first accepted, and gets its response later, with an `UpdateResponded`.
+        # A callback or a child that has failed is no work by this event, and neither is an update that was refused.
+        # An update has either one event, `UpdateAnswered`, or two: `UpdateAccepted`, and later `UpdateResponded`.
         if isinstance(event, CallbackEnded | ChildEnded | UpdateAnswered | UpdateAccepted):
             return event.ok
+        # The caller has got this response, even if it is an error. It counts unless clean-up code has sent it.
         if isinstance(event, UpdateResponded):
             return not event.cleanup
-        # The request of a child counts, unless that child is one of the `unfinished_children`.
+        # A received signal counts. So does the start of a child, unless the child was awaited and did not complete:
+        # only its own history shows what such a child has done.
         return isinstance(event, SignalReceived | ChildRequested) and at not in unfinished
 
     return {at for at, event in enumerate(events) if is_work(at, event)}
@@ -114,6 +118,7 @@ def may_have_worked(run_id: str) -> Generator[Read, Generation | None, bool]:
         is_terminated = isinstance(last, RunEnded) and last.status == "terminated"
         if is_terminated or is_live or lasting_work(events):
             return True
+        # This generation did no lasting work itself, but its failed children may have.
         children = {*unfinished_children(events).values()} - seen
         seen |= children
         pending += map(Read, sorted(children))

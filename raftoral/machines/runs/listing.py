@@ -8,6 +8,8 @@ checkpoint (a variable that a workflow publishes; a *cell* in the code). A key o
 
 A list scans one facet backwards, and chooses the narrowest that the filter allows. For "failed runs of `order`", that
 is the status. So an index can contain runs that do not match, and the caller must check each with `Filter.matches`.
+
+`counts` reads the group's totals. `count_runs` applies the command that backfills newer counters after an upgrade.
 """
 
 from __future__ import annotations
@@ -77,6 +79,7 @@ class Filter:
             return False
         if not self.cells:
             return True
+        # Normalize the stored values, so that equal values have equal bytes whatever their Python classes are.
         stored = {
             (path, normalize_packed(data)) for path, data in search.cells(reader, run).items()
         }
@@ -84,7 +87,8 @@ class Filter:
 
     def facet(self) -> bytes:
         """Return the narrowest facet that all matching runs have."""
-        # Any one of the checkpoints will do, so take the first.
+        # A checkpoint's value, such as one customer's id, is taken to be the narrowest. A match has all of the wanted
+        # values, so any one of them will do.
         for path, data in sorted(self.cells.items()):
             return search.facet(path, data)
         # Most runs complete, so a name is narrower than that status, but not than the others.
@@ -139,9 +143,12 @@ def runs_in(
         if key == cursor_key:
             continue
         started = keyspace.number_of(key[len(prefix) : id_offset])
+        # The scan goes back in time, so all further runs are too old as well.
         if wanted.started_from is not None and started < wanted.started_from:
             return
         run_id = RunId(key[id_offset:].decode())
+        # The id of a hub contains its workflow: `topic.paid:order-7` is a run of `topic.paid`. Lists hide these
+        # built-in runs unless the user asks for them.
         if hidden and topic_ids.is_hub_id(run_id) and topic_ids.workflow_of(run_id) in hidden:
             continue
         if (run := runs.find(reader, run_id)) is not None:
@@ -181,10 +188,11 @@ def count_runs(context: CommandContext, command: CountRuns) -> Result:
     txn, limit = context.txn, max(1, min(command.limit, _BATCH_MAX))
     for run in _next_batch(txn, counters.CURSOR, limit):
         counters.add(txn, run, 1)
-    # `supports` is false for a log entry from before the cluster had that feature. Such an entry must have the effect
-    # that it had then, or replicas would differ.
+    # The index by parent was added later than the counters. A log entry from before that must still leave the index
+    # alone, or replicas that apply it on different releases would differ. `supports` is false for such an entry.
     if context.supports("parent_index"):
         for run in _next_batch(txn, parent_index.CURSOR, limit):
+            # None is the run's previous record: the run is indexed as if it were new.
             parent_index.update(txn, run, None)
     return ok_result()
 
@@ -200,6 +208,7 @@ def _next_batch(txn: Transaction, cursor_key: bytes, limit: int) -> Iterator[Run
         return
     # With a zero byte appended, the cursor is the first possible key after itself.
     keys = [key for key, _ in islice(txn.scan(prefix, cursor + b"\0"), limit)]
+    # A short batch is the last one.
     txn.put(cursor_key, keys[-1] if len(keys) == limit else counters.ALL)
     for key in keys:
         run = runs.find(txn, RunId(key[len(prefix) + _TIME_BYTES :].decode()))
