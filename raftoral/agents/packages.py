@@ -34,11 +34,11 @@ def is_own(module: str, file: str) -> bool:
     # The file is in neither `site-packages` nor `dist-packages`, as with the standard library.
     if (folder := next(folders, None)) is None:
         return False
-    package = module.partition(".")[0]
-    # The module of the running activity's function.
-    home = getattr(context.memory.activity, "__module__", None) or ""
+    activity_module = getattr(context.memory.activity, "__module__", None) or ""
+    is_in_package_of_activity = module.partition(".")[0] == activity_module.partition(".")[0]
+    # For `site-packages/shop/tools.py`, this is "shop".
     top = PurePath(file).relative_to(folder).parts[0]
-    return package == home.partition(".")[0] or _is_application(str(folder), top)
+    return is_in_package_of_activity or _is_application(str(folder), top)
 
 
 @cache
@@ -52,8 +52,9 @@ def _is_application(folder: str, top: str) -> bool:
 def _provides(distribution: Distribution, top: str) -> bool:
     """Return whether a distribution has installed ``top``, a file or directory directly in ``site-packages``."""
     if record := distribution.read_text("RECORD"):
-        # Each line of RECORD starts with a path, followed by a comma.
-        return any(f"\n{top}{end}" in f"\n{record}" for end in "/,")
+        # RECORD lists the installed files. A line starts with "shop/tools.py," or, for a single module, "shop.py,".
+        lines = f"\n{record}"
+        return f"\n{top}/" in lines or f"\n{top}," in lines
     # The packages of Linux distributions list no files.
     names = distribution.read_text("top_level.txt") or distribution.name or ""
     return top.partition(".")[0].lower() in names.lower().replace("-", "_").split()
@@ -63,9 +64,10 @@ def _is_from_directory(distribution: Distribution) -> bool:
     """Return whether a distribution was installed as by ``pip install .``."""
     # Conda builds its packages in that way, so its libraries would look like the application.
     is_conda = (distribution.read_text("INSTALLER") or "").strip() == "conda"
-    return not is_conda and "dir_info" in json.loads(
-        distribution.read_text("direct_url.json") or "{}"
-    )
+    if is_conda:
+        return False
+    # This file says from where a distribution was installed (PEP 610). It has "dir_info" for a local directory.
+    return "dir_info" in json.loads(distribution.read_text("direct_url.json") or "{}")
 
 
 def _requires_raftoral(distribution: Distribution) -> bool:

@@ -72,15 +72,17 @@ def obstacle_of(core: OwnerState, reader: Reader, replay: Replay) -> Obstacle | 
         for path, due in timers.items()
         if any(inlet.outbox for inlet in mailboxes.inlets_against(replay, [path]))
     ]
-    # Park if the outbox has not been read up to the earliest of those times, and that timer is the next thing that the
-    # run has to do (`is_next_input`).
-    is_blocked = racing and not _is_clear(core, min(racing))
-    if is_blocked and restored_timers.is_next_input(core, reader, replay, min(racing)):
-        return UNREAD
+    if racing:
+        earliest = min(racing)
+        # That timer holds the run up only if the run has no other work, and no timer that is due before it.
+        if not _is_outbox_read_up_to(core, earliest) and restored_timers.is_next_input(
+            core, reader, replay, earliest
+        ):
+            return UNREAD
     return UNREAD_BEFORE_MESSAGE if _blocks_message(core, reader, replay) else None
 
 
-def _is_clear(core: OwnerState, at: int) -> bool:
+def _is_outbox_read_up_to(core: OwnerState, at: int) -> bool:
     """Return whether the outbox has delivered all that it had for the run at that time."""
     # The `barrier` tracks how far the outbox has been read. `passed` returns those of the given times that it has
     # reached.
@@ -91,24 +93,29 @@ def _blocks_message(core: OwnerState, reader: Reader, replay: Replay) -> bool:
     """Return whether a run has no work, and its oldest message waits for an outbox."""
     run, waits = core.run, [*replay.waits.values()]
     # The steps that would read a message now. A callback that is open may not be awaited yet.
-    takers = [
+    receivers = [
         wait
         for wait in waits
         if isinstance(wait, SignalWait | UpdateWait)
         or (isinstance(wait, CallbackWait) and replay.callbacks.is_awaited(wait))
     ]
-    arrivals = [(at, wait) for wait in takers if (at := mailboxes.arrival(reader, run.id, wait))]
+    # Each of them for which a message has come, with the arrival of the oldest such message.
+    arrivals = [
+        (found, wait) for wait in receivers if (found := mailboxes.arrival(reader, run.id, wait))
+    ]
     others = [
         wait for wait in waits if not isinstance(wait, SignalWait | UpdateWait | CallbackWait)
     ]
     # `is_at_rest` says that the run is not paused, and that its other steps have nothing to do but to wait for timers.
     if not arrivals or not restored_timers.is_at_rest(core, reader, replay, others):
         return False
-    arrival, oldest = min(arrivals, key=lambda each: each[0])
+    arrival, receiver = min(arrivals, key=lambda each: each[0])
     # The oldest message has to wait only if another branch of its race is waiting for a signal that may come from an
     # outbox. `rivals.open` has the inlets of those branches.
-    rivals = rivals_of(replay, oldest)
-    has_outbox = rivals is not None and any(inlet.outbox for inlet in rivals.open)
-    # The outbox must have been read up to just before the message arrived. A message that an earlier release has stored
-    # has the time 0, and does not wait.
-    return has_outbox and arrival.at > 0 and not _is_clear(core, time_before(run, arrival))
+    rivals = rivals_of(replay, receiver)
+    if rivals is None or not any(inlet.outbox for inlet in rivals.open):
+        return False
+    # A message that an earlier release has stored has the time 0, and does not wait.
+    has_time = arrival.at > 0
+    # The outbox must have been read up to just before the message arrived.
+    return has_time and not _is_outbox_read_up_to(core, time_before(run, arrival))

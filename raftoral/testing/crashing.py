@@ -135,8 +135,12 @@ def _compare_verdicts(baseline: Verdict, crashed: Verdict) -> str:
         if usual == actual:
             return ""
         return f"  the run takes {usual} without the crash, {actual} with it"
-    settled = ([event for _, event in each.settled] for each in (baseline, crashed))
-    if _was_interrupted(*settled) or _has_checked_lost_outcome(baseline.events, crashed.events):
+    # `settled` has the events of the children too, each with the id of its run.
+    baseline_events = [event for _, event in baseline.settled]
+    crashed_events = [event for _, event in crashed.settled]
+    if _was_interrupted(baseline_events, crashed_events) or _has_checked_lost_outcome(
+        baseline.events, crashed.events
+    ):
         return ""
     return _describe_difference(baseline.events, crashed.events)
 
@@ -161,12 +165,12 @@ def _run_with_crash(
                 # With `rejoin`, a repeated attempt ends when the lost one would have, so the order of events is kept.
                 world.crash_soon(rejoin=True)
 
-        lost = False
+        has_crashed = False
 
         def on_attempt(number: int) -> None:
-            nonlocal lost
-            if number == attempt and not lost:
-                lost = True
+            nonlocal has_crashed
+            if number == attempt and not has_crashed:
+                has_crashed = True
                 world.die()
 
         _listen(world, settled)
@@ -228,25 +232,25 @@ def strip_lost_attempts(event: Event) -> Event:
                 attempts=0, value=repr(sorted(questions_of(event.value))), outcome=""
             )
         case ActivityEnded():
-            return event._replace(
-                attempts=0, value=_strip_unknown_marks(_strip_origin(event.value)), outcome=""
-            )
+            return event._replace(attempts=0, value=_strip_failure(event.value), outcome="")
         case AttemptFailed():
-            error = [_strip_unknown_marks(each) for each in _strip_origin(event.error)]
+            # Besides the error, this event has the counts of attempts and the times of the backoff.
+            error = _strip_failure(event.error)
             return event._replace(
                 attempt=0, lost=0, next_at=Millis(0), error=error, failing_since=0
             )
         case ChildEnded(ok=False):
-            return event._replace(value=_strip_unknown_marks(_strip_origin(event.value)))
+            return event._replace(value=_strip_failure(event.value))
         case RunEnded() if event.status != "completed":
-            return event._replace(value=_strip_unknown_marks(_strip_origin(event.value)))
+            return event._replace(value=_strip_failure(event.value))
         case _:
             return event
 
 
-def _strip_origin(failure: Any) -> list[Value]:
-    """Return a failure without its source line and traceback, which grows when a mock raises it again."""
-    return without_origin(failure)
+def _strip_failure(failure: Any) -> list[Value]:
+    """Return a stored failure without what a repeated attempt may change in it."""
+    # The *origin* is the source line and the traceback, which grows when a mock raises the same error again.
+    return [_strip_unknown_marks(each) for each in without_origin(failure)]
 
 
 def _strip_unknown_marks(part: Value) -> Value:
@@ -280,9 +284,9 @@ def _was_interrupted(baseline: Sequence[Event], crashed: Sequence[Event]) -> boo
     """Return whether the crash interrupted an at-most-once step, given the events of all runs."""
     # An at-most-once step records an `AttemptClaimed` before each attempt. Some other steps record one too, such as
     # those in a queue.
-    once = {event.path for event in baseline if isinstance(event, AttemptClaimed)}
+    claimed = {event.path for event in baseline if isinstance(event, AttemptClaimed)}
     return any(
-        getattr(event, "path", "") in once and _error_name(event) == "Interrupted"
+        getattr(event, "path", "") in claimed and _error_name(event) == "Interrupted"
         for event in crashed
     )
 
@@ -346,10 +350,9 @@ def _describe_difference(baseline: Sequence[Event], crashed: Sequence[Event]) ->
     for left, right in zip(expected, actual, strict=False):
         if encode_for_comparison([left]) != encode_for_comparison([right]):
             # If the short descriptions hide the difference, show the whole events.
-            show = (
-                describe
-                if describe(strip_lost_attempts(left)) != describe(strip_lost_attempts(right))
-                else repr
+            looks_equal = describe(strip_lost_attempts(left)) == describe(
+                strip_lost_attempts(right)
             )
+            show = repr if looks_equal else describe
             return f"  without it: {show(left)}\n  with it:    {show(right)}"
     return f"  {len(expected)} events without the crash, {len(actual)} with it"

@@ -88,7 +88,7 @@ def _fetch_descendants(session: Session, top: History, notes: list[str]) -> Iter
     shown.
     """
     run = session.run
-    count = 0
+    fetched = 0
     # The user may have stepped into a child; `route` leads to it. Do not replace the histories along that route, since
     # the debugger's position refers to them.
     entered = [top.at(run.route[: depth + 1]) for depth in range(len(run.route))]
@@ -99,11 +99,12 @@ def _fetch_descendants(session: Session, top: History, notes: list[str]) -> Iter
             notes.insert(0, f"the limit is {CHILDREN_MAX} children; `open KEY` fetches another")
             break
         old = parent.children.get(request.path)
+        # A child that was fetched before is fetched again if it is live, since it may have continued.
         needs_fetch = old is None or not (old.has_ended or old in entered)
         if needs_fetch:
-            if count % PROGRESS_EVERY == 0:
+            if fetched % PROGRESS_EVERY == 0:
                 yield Line(f"fetching child {number + 1} of {len(queue):,}", "note")
-            count += 1
+            fetched += 1
             if not _try_fetch(session, parent, request, notes):
                 break
         if request.path in parent.children:
@@ -132,13 +133,16 @@ def _try_fetch(
 def count_unfetched(top: History) -> int:
     """Return how many children of a recorded run or its fork have no history in the tree."""
     tree = () if top.is_local else top.tree()
+    # `child_stops` has the paths of the steps that have requested a child.
     return sum(len(each.trace.child_stops.keys() - each.children.keys()) for _, each in tree)
 
 
 def _requests(parent: History) -> list[tuple[History, h.ChildRequested]]:
     """Return the requests for a run's children, first those that it still awaits."""
-    found = [(parent, e) for e in parent.trace.events if isinstance(e, h.ChildRequested)]
-    return sorted(found, key=lambda each: each[1].path not in parent.trace.waits)
+    requests = [each for each in parent.trace.events if isinstance(each, h.ChildRequested)]
+    # `trace.waits` has the pending steps, by path.
+    requests.sort(key=lambda request: request.path not in parent.trace.waits)
+    return [(parent, request) for request in requests]
 
 
 def _fetch(session: Session, parent: History, request: h.ChildRequested) -> str:
@@ -159,18 +163,24 @@ def _fetch(session: Session, parent: History, request: h.ChildRequested) -> str:
 
 def _why_unforkable(child: History) -> str:
     """Return why running a child's code again would not repeat its history; empty if it would."""
-    events = child.trace.events
-    # The reasons for which it was cancelled or terminated. The reason `CLOSED` means that its parent has stopped it. A
-    # fork runs the parent's code, and so repeats that; it cannot repeat any other stop.
-    stops = {each.reason for each in events if isinstance(each, h.CancelRequested)}
-    if isinstance(end := events[-1], h.RunEnded) and end.status == "terminated":
-        stops.add(as_error(end.value).message)
+    stop_reasons = _stop_reasons(child)
     if child.trace.problem:
         refusal = "" if child.has_ended else ", so a node would not continue it on this code"
         return f"its code diverges from its history{refusal}"
     # Only the child's latest history was fetched, so its code cannot be run from the parent's request on.
     if child.started.generation:
         return "it was retried, or has continued as new"
-    if child.has_ended and stops - {CLOSED}:
+    # The reason `CLOSED` means that its parent has stopped it, which a fork repeats by running the parent's code. It
+    # cannot repeat any other stop, such as an operator's.
+    if child.has_ended and stop_reasons - {CLOSED}:
         return "it was cancelled or terminated on its own"
     return ""
+
+
+def _stop_reasons(child: History) -> set[str]:
+    """Return the reasons for which a run was cancelled or terminated."""
+    events = child.trace.events
+    reasons = {each.reason for each in events if isinstance(each, h.CancelRequested)}
+    if isinstance(end := events[-1], h.RunEnded) and end.status == "terminated":
+        reasons.add(as_error(end.value).message)
+    return reasons

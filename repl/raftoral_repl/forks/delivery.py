@@ -53,16 +53,27 @@ def decide(sender: ForkRun, wait: AskWait, target: ForkRun) -> Deliver | Later:
         return Deliver(reply._replace(partial=wait.is_detached and not reply.ok))
     if not wait.cancelling:
         return Later()
-    # The step is being cancelled, and has no reply yet. Only one with a compensation waits for that reply, and only if
-    # its target has received the message.
+    return _decide_cancelled(sender, wait, request, target)
+
+
+def _decide_cancelled(
+    sender: ForkRun, wait: AskWait, request: h.RunAsked, target: ForkRun
+) -> Deliver | Later:
+    """Return the next action for an ask that is being cancelled, and has no reply yet.
+
+    Suppose that the update `reserve` has the compensation `release`, which undoes it. If the target has received
+    `reserve`, only the reply shows whether there is anything to release, so the step waits for that. Otherwise it ends.
+    """
     if wait.effect.options.undo is None:
+        # A wait for a run's result changes nothing there.
         return Deliver(_stopped(wait, may_have_effect=request.verb != "result"))
     if receiver_of(request, target) is None:
         return Deliver(_stopped(wait, may_have_effect=False))
     if wait.is_detached:
         return Later()
-    # It blocks its branch for a limited time, and is then detached.
-    until = Millis(sender.cancelled_at.setdefault(wait.path, sender.now()) + BLOCKING_MS_MAX)
+    # The step blocks its branch for a limited time. It is then detached, and goes on waiting in the background.
+    cancelled_at = sender.cancelled_at.setdefault(wait.path, sender.now())
+    until = Millis(cancelled_at + BLOCKING_MS_MAX)
     return Deliver(h.AskDetached(wait.path)) if sender.now() >= until else Later(until)
 
 
@@ -96,7 +107,7 @@ def _reply(wait: AskWait, request: h.RunAsked, target: ForkRun) -> h.AskEnded | 
     """Return the end of an ask that was sent, or None while its target has not replied."""
     end = target.newest.end
     if request.verb == "result":
-        return end and _from_target(wait, end.status == "completed", end.value)
+        return None if end is None else _from_target(wait, end.status == "completed", end.value)
     # A signal or a cancellation has no response.
     if request.verb != "update":
         return end_of(wait, None)
@@ -170,7 +181,11 @@ def withdraw(request: h.RunAsked, target: ForkRun | None) -> None:
 
 def restore_mailboxes(top: ForkRun) -> None:
     """Post the messages that were sent before the start of a fork, and are unread there."""
-    sent = [(*each, run) for run in top.tree() for each in run.delivered_requests()]
+    sent = [
+        (sequence, request, run)
+        for run in top.tree()
+        for sequence, request in run.delivered_requests()
+    ]
     for sequence, request, sender in sent:
         target = sender.find(request.target)
         is_open = request.path in sender.mail.requests and not sender.has_ended
@@ -196,8 +211,11 @@ class MailIndex:
             self.requests[event.path] = event
         elif isinstance(event, h.AskEnded):
             self.requests.pop(event.path, None)
-        elif isinstance(event, h.MailReceived | h.UpdateResponded | h.UpdateAbandoned):
-            # The second field of each of these events is the message's id.
-            self.received[event[1]] = event
+        elif isinstance(event, h.SignalReceived):
+            self.received[event.signal_id] = event
+        elif isinstance(
+            event, h.UpdateAnswered | h.UpdateAccepted | h.UpdateResponded | h.UpdateAbandoned
+        ):
+            self.received[event.update_id] = event
         elif isinstance(event, h.CancelRequested):
             self.is_cancelled = True

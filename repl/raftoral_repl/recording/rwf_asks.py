@@ -60,19 +60,8 @@ class AskLines:
         self._inspector = inspector
         self._by_subject: dict[str, list[_Asked]] = {}
         for run in runs:
-            # `spans` has the (start, end) time of each step. A step's `path` is its unique name within the run.
-            code, spans, delivered = run.trace.code, run.spans(), run.delivered_steps()
-            events = (each for each in run.trace.events if isinstance(each, AskEnded))
-            ends = {each.path: each for each in events if not each.is_stopped}
-            for path, (_, wait) in run.trace.steps.items():
-                if (
-                    isinstance(wait, AskWait)
-                    and isinstance(code, RwfCode)
-                    and not is_subscription(wait)
-                ):
-                    millis = spans[path][1] - spans[path][0] if path in ends else never_ms
-                    step = _Asked(run, code, wait, ends.get(path), millis, path in delivered)
-                    self._by_subject.setdefault(wait.effect.subject, []).append(step)
+            for step in _asks_of(run, never_ms):
+                self._by_subject.setdefault(step.wait.effect.subject, []).append(step)
 
     def mocks(self, clause_of: Callable[[History, AskWait, Any], str]) -> Iterator[str]:
         """Yield the `mock` lines. ``clause_of`` formats a result or an error as `returns ...` or `fails ...`."""
@@ -102,7 +91,8 @@ class AskLines:
             # The step sends nothing, and only waits for the other run's result.
             if steps[0].wait.effect.verb == "result":
                 continue
-            name, sent = self._name(steps[0]), [given for each, given in calls if each == subject]
+            name = self._name(steps[0])
+            sent = [arguments for called, arguments in calls if called == subject]
             # The text of each call, such as `stock.reserve(count: 2)`, with how often the test has made it.
             counts = {}
             for step in steps:
@@ -116,9 +106,28 @@ class AskLines:
         """Return an ask's subject as the test's file writes it, with the alias of its import if it has one."""
         ask = step.wait.effect
         message = f".{ask.name}" if ask.name else ""
-        return (
-            self._inspector.qualified_name("children", ask.subject.removesuffix(message)) + message
-        )
+        workflow = ask.subject.removesuffix(message)
+        # "children" is the table in which a compiled file lists the workflows that others can start.
+        return self._inspector.qualified_name("children", workflow) + message
+
+
+def _asks_of(run: History, never_ms: int) -> Iterator[_Asked]:
+    """Yield the asks of a `.rwf` run, except its subscriptions. One without an outcome takes ``never_ms``."""
+    # `spans` has the start and end time of each step, by its path, which is its unique name within the run.
+    code, spans, delivered = run.trace.code, run.spans(), run.delivered_steps()
+    events = (each for each in run.trace.events if isinstance(each, AskEnded))
+    # An ask that was stopped by a cancellation has got no response, so it is mocked like one that never ended.
+    ends = {each.path: each for each in events if not each.is_stopped}
+    if not isinstance(code, RwfCode):
+        return
+    for path, (_, wait) in run.trace.steps.items():
+        if not isinstance(wait, AskWait) or is_subscription(wait):
+            continue
+        millis = never_ms
+        if path in ends:
+            started_at, ended_at = spans[path]
+            millis = ended_at - started_at
+        yield _Asked(run, code, wait, ends.get(path), millis, is_delivered=path in delivered)
 
 
 def _selector(step: _Asked, arguments: dict[str, Any], file: Inspector) -> str:
