@@ -1,11 +1,12 @@
 """Distinguishes the application's packages from libraries, when both are installed in ``site-packages``.
 
-`raftoral.agents.digests` reads all attributes of the application's objects, but only the public scalars of a library's,
-whose private state changes. After ``pip install .``, as in a container, the application lies among its libraries, and
-two of its objects that differ only in a private field would get one digest.
+An AI agent's stored results are found again by a *digest*, a hash of the objects that went into them. That digest
+covers all attributes of the application's objects. Of a library's object it covers only the public scalars, since its
+private state, such as a connection, changes between attempts. After ``pip install .``, as in a container, the
+application lies among its libraries. Two of its objects that differ only in a private field would then get one digest.
 
 So an installed package counts as the application's if it has the running activity, was installed from a directory,
-requires Raftoral, or belongs to no distribution.
+requires Raftoral, or belongs to no *distribution*, which is what pip installs and records.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ def is_own(module: str, file: str) -> bool:
     """Return whether a module belongs to the application."""
     if not is_library(module, file):
         return True
+    # The context of the running activity, or None outside one. Its `rules` identify the release that started the run.
     context = attempt_context.get(None)
     # A run of release 0.4 or earlier has computed its digests as if all installed code were libraries. With other
     # digests, it would not find its stored results.
@@ -45,7 +47,8 @@ def is_own(module: str, file: str) -> bool:
 def _is_application(folder: str, top: str) -> bool:
     """Return whether the file or directory ``top`` in ``folder`` was not installed as a library."""
     owners = [each for each in distributions(path=[folder]) if _provides(each, top)]
-    # This is also true if no distribution has installed it.
+    # Several distributions can share a directory, and one library among them makes it a library's. If there is none at
+    # all, the files were copied there, and `all` is true.
     return all(_is_from_directory(each) or _requires_raftoral(each) for each in owners)
 
 
@@ -55,7 +58,8 @@ def _provides(distribution: Distribution, top: str) -> bool:
         # RECORD lists the installed files. A line starts with "shop/tools.py," or, for a single module, "shop.py,".
         lines = f"\n{record}"
         return f"\n{top}/" in lines or f"\n{top}," in lines
-    # The packages of Linux distributions list no files.
+    # A package from Debian or the like may have no RECORD. Go by the names of its top-level modules, or else by its own
+    # name: the distribution "My-Shop" provides `my_shop/` or `my_shop.py`.
     names = distribution.read_text("top_level.txt") or distribution.name or ""
     return top.partition(".")[0].lower() in names.lower().replace("-", "_").split()
 
@@ -71,4 +75,5 @@ def _is_from_directory(distribution: Distribution) -> bool:
 
 
 def _requires_raftoral(distribution: Distribution) -> bool:
+    # Match a requirement such as "raftoral>=2" or "raftoral[agents]", but not another project, such as "raftoral-x".
     return any(re.match(r"(?i)raftoral(?![\w.-])", each) for each in distribution.requires or ())

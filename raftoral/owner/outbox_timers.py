@@ -10,6 +10,9 @@ itself once the outbox is read. If an operator resumes it, the timers that have 
 
 A message can wait likewise. If ``paid`` races against ``cancel``, and ``cancel`` arrives directly, the outbox may still
 hold an earlier ``paid``. The caller decides when an outbox is overdue; this module finds what waits for it.
+
+In a *race*, several branches of a workflow run at once, and the first to finish wins. A *wait* is a pending step. Its
+*inlet* describes the message that it waits for, and ``inlet.outbox`` says whether that may come from an outbox.
 """
 
 from __future__ import annotations
@@ -44,8 +47,9 @@ UNREAD_BEFORE_MESSAGE: Final = Obstacle(
     "continues once that is delivered. `raftoral resume` lets it read the message anyway",
 )
 OBSTACLES: Final = (UNREAD, UNREAD_BEFORE_MESSAGE)
-# After a restore from a backup, the outboxes deliver the signals again that the backup lacks. This is the reason if
-# that is overdue, and `raftoral.runtime.transactions.restored_paths` gives it.
+# Suppose that the cluster was restored from a backup of 11:00, which lacks the `paid` of 11:59. The outbox then
+# delivers that signal again, and the timer waits for it. If that takes too long, another module parks the run with this
+# reason.
 NOT_REDELIVERED: Final = Obstacle(
     Kind.UNREAD_OUTBOX,
     f"{park_kinds.UNREAD_OUTBOX}it may hold a signal that the restore has lost. {_THEN}, and ends the wait "
@@ -65,8 +69,7 @@ def due_timers(core: OwnerState, replay: Replay, paths: Iterable[str]) -> dict[s
 def obstacle_of(core: OwnerState, reader: Reader, replay: Replay) -> Obstacle | None:
     """Return why a run must park, or None. It parks only if it has nothing to do but to wait for an outbox."""
     timers = due_timers(core, replay, replay.waits)
-    # The due times of the timers that a signal from an outbox could beat. An *inlet* is a message that a branch waits
-    # for, and its `outbox` says whether it may come that way.
+    # The due times of the timers that race against a signal which may come from an outbox.
     racing = [
         due
         for path, due in timers.items()
@@ -92,7 +95,8 @@ def _is_outbox_read_up_to(core: OwnerState, at: int) -> bool:
 def _blocks_message(core: OwnerState, reader: Reader, replay: Replay) -> bool:
     """Return whether a run has no work, and its oldest message waits for an outbox."""
     run, waits = core.run, [*replay.waits.values()]
-    # The steps that would read a message now. A callback that is open may not be awaited yet.
+    # The steps that would read a message now. A callback, which an outside caller completes, is opened first and
+    # awaited later. It reads its message only then.
     receivers = [
         wait
         for wait in waits

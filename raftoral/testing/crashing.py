@@ -9,6 +9,12 @@ events. Crashes are injected after each event and in the middle of each activity
 
 `crash_at_every_event` does this for a workflow in a Python test, and `crash_trial` for a test block (a *trial*) of
 a `.rwf` file. The *baseline* is the run without a crash. An event is *settled* once it is committed.
+
+A crash may cause two differences that are no bugs:
+
+- An *at-most-once* step must not be repeated, so a crash in its attempt fails it with ``Interrupted``, or leaves it
+  waiting for an operator.
+- A *saga* undoes its steps if it fails. It may add a step to find out whether a lost attempt has taken effect.
 """
 
 from __future__ import annotations
@@ -153,6 +159,7 @@ def _run_with_crash(
     The crash follows event number ``after_event`` (from 1), or interrupts attempt number ``attempt`` (from 0).
     ``where`` describes that point for the error message. Returns None if the crash holds an at-most-once step.
     """
+    # `plan.run` creates the world, so `prepare` saves it here for the error message.
     worlds: list[World] = []
     events: list[Event] = []
 
@@ -179,13 +186,13 @@ def _run_with_crash(
     try:
         return plan.run(prepare)
     except RunHeld as held:
-        # A step is *held* when it waits for an operator. That is correct for an at-most-once step that the crash has
-        # interrupted: it may have done its work, and must not be repeated.
-        # Both arguments are the crashed run's events, since those have the step's claim as well as its interruption.
+        # A step is *held* when it waits for an operator. That is correct if the crash has interrupted an at-most-once
+        # step. No baseline is needed to tell that, since the crashed run's own events show which steps are such.
         if _was_interrupted(events, events):
             return None
         raise AssertionError(f"after a crash {where}: {held}") from None
     except NonDeterminismError as error:
+        # Replay the history once more, to find the step at which the code takes another path.
         divergence = explain(
             error.run_id, begin_of(plan.workflow), worlds[0].history(DEFAULT_RUN_ID)
         )
@@ -277,13 +284,14 @@ def _has_checked_lost_outcome(baseline: Sequence[Event], crashed: Sequence[Event
     extra = checked(crashed) - checked(baseline)
     if not extra:
         return False
+    # The extra step shifts the events after it, so compare only the last ones, which have the run's result.
     return encode_for_comparison(baseline[-1:]) == encode_for_comparison(crashed[-1:])
 
 
 def _was_interrupted(baseline: Sequence[Event], crashed: Sequence[Event]) -> bool:
     """Return whether the crash interrupted an at-most-once step, given the events of all runs."""
-    # An at-most-once step records an `AttemptClaimed` before each attempt. Some other steps record one too, such as
-    # those in a queue.
+    # An at-most-once step is recognized by the `AttemptClaimed` that it records before each attempt. A few other steps
+    # record one too, such as those in a queue, and are treated alike.
     claimed = {event.path for event in baseline if isinstance(event, AttemptClaimed)}
     return any(
         getattr(event, "path", "") in claimed and _error_name(event) == "Interrupted"
@@ -307,8 +315,8 @@ def _all_events(tested: Tested[Any]) -> list[Event]:
 def _count_parts(tested: Tested[Any]) -> int:
     """Count the intermediate results (*parts*) that activities have saved with `remember`.
 
-    The count shows whether an attempt has repeated finished work. For an AI agent with ``Durable(by=...)``, the model's
-    responses and the outcomes of validating them are left out.
+    An attempt that finds its saved results stores none of them again, so a higher count after a crash suggests repeated
+    work. The count leaves out the model's responses in an AI agent with ``Durable(by=...)``, and their validations.
     """
     parts = (each.part for each in _all_events(tested) if isinstance(each, Remembered))
     return sum(not is_keyed_response(part) for part in parts)

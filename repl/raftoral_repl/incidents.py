@@ -43,18 +43,20 @@ def complete_run(session: Session) -> Iterator[Line]:
     run = session.opened
     if run is None or run.root.parent or run.root.is_local:
         return
-    # The user stands at the end of a live run, so a change should apply to the run as it is now.
+    # `stop.position` counts the events before the debugger's current stop, and `times` has an entry for each event. If
+    # they are equal, the user stands at the end. In a live run, a change should then apply to the run as it is now.
     if session.is_live and session.stop.position == len(run.root.times):
         # If the cluster cannot be read, go on with the events that were fetched before.
         with suppress(RaftoralError):
             if (view := session.fetch_update()) is not None:
                 session.apply_update(view)
+                # Move to the new end.
                 session.go(len(session.trace.stops) - 1)
                 yield Line(f"the run has continued; it now has {len(view.events):,} events", "note")
     yield from fetch_children(session, run.root)
     # Read what no history has, such as the present time, the unread messages and the time limit.
     session.read_state()
-    # Give this note only once.
+    # `lacks_limit` means that the time limit could not be found out. Clear it, so that the note is given only once.
     if run.lacks_limit:
         run.lacks_limit = False
         yield Line(
@@ -71,7 +73,8 @@ def fetch_for_breakpoints(session: Session) -> Iterator[Line]:
 def fetch_children(session: Session, top: History) -> Iterator[Line]:
     """Add the descendants of a cluster's run to ``top``, and fetch the live ones again. Yield the progress."""
     run = session.run
-    # The run is not from a cluster, or `top` is a fork, whose children may differ from the cluster's.
+    # Nothing can be fetched unless the run was opened from a cluster (`attached`). And a fork's children may differ
+    # from the cluster's.
     if not run.attached or top.parent:
         return
     notes: list[str] = []
@@ -89,8 +92,8 @@ def _fetch_descendants(session: Session, top: History, notes: list[str]) -> Iter
     """
     run = session.run
     fetched = 0
-    # The user may have stepped into a child; `route` leads to it. Do not replace the histories along that route, since
-    # the debugger's position refers to them.
+    # The user may have stepped into a child. Its `route` lists the steps that lead there, such as ["payment",
+    # "refund"]. The histories along it are not replaced, since the debugger's position refers to them.
     entered = [top.at(run.route[: depth + 1]) for depth in range(len(run.route))]
     queue = _requests(top)
     # The queue grows during iteration.
@@ -107,6 +110,7 @@ def _fetch_descendants(session: Session, top: History, notes: list[str]) -> Iter
             fetched += 1
             if not _try_fetch(session, parent, request, notes):
                 break
+        # Go on with this child's own children. A live unforkable child is kept outside the tree; see `_fetch`.
         if request.path in parent.children:
             queue.extend(_requests(parent.children[request.path]))
         elif request.id in run.unforkable:
@@ -148,6 +152,7 @@ def _requests(parent: History) -> list[tuple[History, h.ChildRequested]]:
 def _fetch(session: Session, parent: History, request: h.ChildRequested) -> str:
     """Add a child to its parent, or return why running its code would not repeat it."""
     view, old = session.sources.cluster.history(request.id), parent.children.get(request.path)
+    # The child has not continued since it was last fetched.
     if old is not None and old.trace.history == view.events:
         return ""
     child = session.build_child(parent, view, descendants={})
@@ -155,7 +160,8 @@ def _fetch(session: Session, parent: History, request: h.ChildRequested) -> str:
     session.run.unforkable.pop(request.id, None)
     if not reason:
         parent.children[request.path] = child
-    # Keep a live child aside, since `reload` still checks edited code against its history.
+    # Keep a live child outside the tree. When the user edits the code, the debugger still checks it against this
+    # child's history, as a release would.
     elif not child.has_ended:
         session.run.unforkable[request.id] = child
     return reason
@@ -167,7 +173,8 @@ def _why_unforkable(child: History) -> str:
     if child.trace.problem:
         refusal = "" if child.has_ended else ", so a node would not continue it on this code"
         return f"its code diverges from its history{refusal}"
-    # Only the child's latest history was fetched, so its code cannot be run from the parent's request on.
+    # A retry or a continue-as-new gives a run a new history, and `generation` numbers those from 0. Only the latest was
+    # fetched, so the child's code cannot be run from the parent's request on.
     if child.started.generation:
         return "it was retried, or has continued as new"
     # The reason `CLOSED` means that its parent has stopped it, which a fork repeats by running the parent's code. It

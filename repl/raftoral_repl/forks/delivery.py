@@ -42,13 +42,13 @@ class Deliver(NamedTuple):
 def decide(sender: ForkRun, wait: AskWait, target: ForkRun) -> Deliver | Later:
     """Return the next action for an ask: an event to add, or `Later` to wait.
 
-    ``target`` is the first generation of the run that it names.
+    ``target`` is the first generation of the run that it names, and ``target.newest`` the current one.
     """
     request = sender.mail.requests.get(wait.path)
     if request is None:
         return Deliver(_first_event(sender, wait, target.newest))
-    # An ask is *detached* once its cancelled branch has gone on without the reply. If the reply is then a failure,
-    # `partial` marks the ask as stopped by that cancellation.
+    # A cancelled branch may have gone on without waiting for the reply, and the ask is then *detached*. If its reply is
+    # a failure, `partial` records that the ask counts as stopped by that cancellation.
     if (reply := _reply(wait, request, target)) is not None:
         return Deliver(reply._replace(partial=wait.is_detached and not reply.ok))
     if not wait.cancelling:
@@ -79,6 +79,7 @@ def _decide_cancelled(
 
 def _first_event(sender: ForkRun, wait: AskWait, target: ForkRun) -> h.RunAsked | h.AskEnded:
     """Return the request of an ask, or its end if it cannot be sent."""
+    # `verb` is "signal", "update", "cancel" or "result". Only the first two carry a message, and so have a `name`.
     request, verb = h.decode(wait.request), wait.effect.verb
     assert isinstance(request, h.RunAsked)
     if wait.cancelling:
@@ -88,7 +89,7 @@ def _first_event(sender: ForkRun, wait: AskWait, target: ForkRun) -> h.RunAsked 
         return end_of(wait, WorkflowFailed("SelfWait", text))
     try:
         if request.name:
-            # Only to validate the payload. A cancellation and a wait for the result have no name.
+            # Build the message only to validate its payload.
             _message(request, target)
     except UsageError as error:
         return end_of(wait, error)
@@ -99,6 +100,7 @@ def _first_event(sender: ForkRun, wait: AskWait, target: ForkRun) -> h.RunAsked 
             f"; it accepts no more {verb}s" if request.name else ""
         )
         return end_of(wait, WorkflowFailed("RunEnded", text))
+    # The message's id is derived from its step, so it is the same whenever the fork is built again.
     step = f"{sender.id}\n{sender.generation}\n{wait.path}"
     return request._replace(id=f"ask-{digest_of(step)}")
 
@@ -108,7 +110,7 @@ def _reply(wait: AskWait, request: h.RunAsked, target: ForkRun) -> h.AskEnded | 
     end = target.newest.end
     if request.verb == "result":
         return None if end is None else _from_target(wait, end.status == "completed", end.value)
-    # A signal or a cancellation has no response.
+    # A signal or a cancellation has no response, so it has succeeded once it was sent.
     if request.verb != "update":
         return end_of(wait, None)
     if (receiver := receiver_of(request, target)) is None:
@@ -121,6 +123,7 @@ def _reply(wait: AskWait, request: h.RunAsked, target: ForkRun) -> h.AskEnded | 
             return _from_target(wait, ok, value)
         case h.UpdateAccepted() if not receiver.has_ended:
             return None
+        # The handler was abandoned, or its generation has ended before it responded.
         case _:
             text = f"run {target.id} accepted update {request.name}, but did not respond"
             return end_of(wait, WorkflowFailed("Unanswered", text))
@@ -164,11 +167,13 @@ def _message(request: h.RunAsked, target: ForkRun) -> Message:
 def post(sender: ForkRun, request: h.RunAsked, target: ForkRun, sequence: int) -> None:
     """Put a message into its target's mailbox, or cancel the target."""
     run = target.newest
+    # A signal or an update.
     if request.name:
         message = _message(request, run)._replace(sequence=sequence)
         # `sequence` numbers the events of all runs, so the mailbox stays in the order of sending.
         insort_left(run.messages, message, key=lambda each: each.sequence)
     elif request.verb == "cancel" and not (run.has_ended or run.mail.is_cancelled):
+        # A *derived* event is one that another run of the fork has caused. The request's value is the reason, if any.
         run.add_derived(h.CancelRequested(str(request.value) or f"run {sender.id} cancelled it"))
 
 

@@ -1,7 +1,8 @@
 """The lines of a recorded `.rwf` test that mock and count a run's steps on other runs.
 
-The debugger can write a run's history out as a test. Suppose that an order has sent the update `reserve` to a run of
-the workflow `stock`. The test has no such run, so it must mock the response, and should check the request.
+The debugger can write a run's history out as a test in `.rwf`, Raftoral's workflow language. Suppose that an order has
+sent the update `reserve` to a run of the workflow `stock`. The test has no such run, so it must mock the response, and
+should check the request.
 
 An *ask* is such a step: it sends a message to another run, or waits for that run's result. Its *subject* names the
 other workflow and the message, if any, as in `stock.reserve`. The asks of one subject share their lines:
@@ -75,6 +76,8 @@ class AskLines:
             if not (steps := [step for step in asked if not step.is_delivered]):
                 continue
             name = self._name(steps[0])
+            # The outcomes A, A, B become [(A, 2), (B, 1)]. The last line needs no count, since it answers all further
+            # asks.
             series = [(text, len([*equal])) for text, equal in groupby(map(clause, steps))]
             yield from (f"mock {name} {text} times {count}" for text, count in series[:-1])
             last, _ = series[-1]
@@ -88,7 +91,7 @@ class AskLines:
         ``calls`` has the (subject, arguments) of each message and cancellation that the test sends.
         """
         for subject, steps in self._by_subject.items():
-            # The step sends nothing, and only waits for the other run's result.
+            # This subject's asks send nothing, and only wait for the other run's result.
             if steps[0].wait.effect.verb == "result":
                 continue
             name = self._name(steps[0])
@@ -97,6 +100,7 @@ class AskLines:
             counts = {}
             for step in steps:
                 recorded = arguments_of(step.wait.effect)
+                # Expect a recorded call only if the test has made it too, since the expectation would otherwise fail.
                 if count := sum(same(each, recorded) for each in sent):
                     counts[name + _selector(step, recorded, self._inspector)] = count
             counts[name] = len(sent)
@@ -107,7 +111,7 @@ class AskLines:
         ask = step.wait.effect
         message = f".{ask.name}" if ask.name else ""
         workflow = ask.subject.removesuffix(message)
-        # "children" is the table in which a compiled file lists the workflows that others can start.
+        # Look the workflow up in each imported file. "children" is the name of a file's table of workflows.
         return self._inspector.qualified_name("children", workflow) + message
 
 
@@ -135,6 +139,8 @@ def _selector(step: _Asked, arguments: dict[str, Any], file: Inspector) -> str:
 
     ``arguments`` has the message's fields by name. Under the key "", it has the whole payload, or else the target's id.
     """
+    # An `Inspector` knows the declarations of one file. Take the types from the file of the step's workflow, but write
+    # their names as the test's `file` must. `sent` has the declaration of each message that the workflow sends.
     inspector = step.code.inspector.with_names_of(file)
     message = inspector.workflow.sent.get(step.wait.effect.subject)
     if message is None:
