@@ -57,7 +57,13 @@ def failed_event(wait: ComputeWait, failure: Failure, last: AttemptOutcome) -> A
     # The events of early releases have no such field, and their runs keep that form.
     recorded = outcome.value if wait.rules.records_outcomes else ""
     return ActivityEnded(
-        wait.path, wait.call, False, failure, wait.attempt, wait.cleanup, outcome=recorded
+        wait.path,
+        wait.call,
+        ok=False,
+        value=failure,
+        attempts=wait.attempt,
+        cleanup=wait.cleanup,
+        outcome=recorded,
     )
 
 

@@ -39,25 +39,34 @@ def report(
     A `ComputeWait` is the pending step of an activity. ``is_queued`` says whether it needs a queue's permit to start,
     and ``is_transactional`` whether it commits its result to the application's database, together with its work.
     """
-    # The time of the run's end, the length of its history then, and the paths of steps to exempt, here none.
-    end = doubt.Termination(run.ended_at, run.length, [])
+    end = doubt.Termination(at=run.ended_at, length=run.length, spared=[])
 
     def is_in_doubt(wait: ComputeWait) -> bool:
-        # The group already knows of a step that is *held*, which waits for an operator's decision. A path that ends in
-        # `OUTCOME` is no work of its own, but only finds out whether another step took effect. And the database shows
-        # whether a transactional step did.
-        if wait.is_held or wait.path.endswith(OUTCOME) or is_transactional(wait):
+        # A *held* step has failed and waits for an operator's decision, so the group knows of it already.
+        if wait.is_held:
             return False
-        # With `best_effort`, the author has said that the outcome does not matter. A *withheld* step is clean-up code
-        # after a bug, which no node has started.
-        if wait.effect.options.best_effort or replay.is_withheld(wait):
+        # Before a saga refunds `charge`, it may run the step `undo/charge#outcome` to find out whether the card was
+        # charged. That step is no work of its own.
+        if wait.path.endswith(OUTCOME):
             return False
-        # An earlier attempt is in doubt, or one may have been running at the end. `could_attempt` is false for a run
-        # that was still waiting to start, for example, and `is_cut_off` for a step whose next attempt was not due.
-        return wait.outcome is AttemptOutcome.UNKNOWN or (
-            unrecorded_doubts.could_attempt(run)
-            and doubt.is_cut_off(wait, end, replay.pauses, is_queued=is_queued(wait))
-        )
+        # The application's database shows whether such a step has committed.
+        if is_transactional(wait):
+            return False
+        # The author has said that the outcome does not matter.
+        if wait.effect.options.best_effort:
+            return False
+        # After a bug in the workflow's code, its clean-up steps are *withheld*: no node has started them.
+        if replay.is_withheld(wait):
+            return False
+        # An earlier attempt may have done the work, as when it timed out.
+        if wait.outcome is AttemptOutcome.UNKNOWN:
+            return True
+        # The run was still waiting for its start, for example, so nothing was in flight.
+        if not unrecorded_doubts.could_attempt(run):
+            return False
+        # An attempt may have been running, unless the history rules that out: the next attempt was not due yet, say, or
+        # the run was paused before it reached the step.
+        return doubt.is_cut_off(wait, end, replay.pauses, is_queued=is_queued(wait))
 
     steps = [each for each in waits if isinstance(each, ComputeWait) and is_in_doubt(each)]
     if not steps:

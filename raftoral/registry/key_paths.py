@@ -40,6 +40,8 @@ if TYPE_CHECKING:
 _POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 _NO_KEYS: Final = (bool, float, bytes, list, tuple, set, dict, type(None))
 """The types whose values cannot be a key."""
+_WITHOUT_FIELDS: Final = (str, int, bool, float, bytes, list, tuple, set, type(None))
+"""The types that a path cannot go through. It can go through a dict, by naming one of its entries."""
 
 
 class Parameters(NamedTuple):
@@ -103,8 +105,7 @@ def check(activity: Activity[Any, Any]) -> None:
     kind = _bare(resolve(activity.function).hints.get(first, Any))
     prefix = f'activity {activity.name}: key="{path}"'
     for part in parts:
-        # A dict is no key, but the path may go through it.
-        if kind in (str, int, *_NO_KEYS) and kind is not dict:
+        if kind in _WITHOUT_FIELDS:
             raise UsageError(f"{prefix} is wrong, since a {kind.__name__} has no field `{part}`")
         # The class declares no fields, so only a call can show whether the rest of the path exists.
         if not _is_record(kind):

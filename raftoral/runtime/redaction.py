@@ -59,17 +59,13 @@ def redact_error(error: Exception) -> Exception:
 def marks_of(kind: type) -> dict[str, Mark | PublicKeys | None]:
     """Return the mark of each field of a view; None for an unmarked field."""
     hints = get_type_hints(kind, include_extras=True)
-    return {
-        each.name: next(
-            (
-                mark
-                for mark in getattr(hints[each.name], "__metadata__", ())
-                if isinstance(mark, Mark | PublicKeys)
-            ),
-            None,
-        )
-        for each in fields(kind)
-    }
+    return {each.name: _mark_in(hints[each.name]) for each in fields(kind)}
+
+
+def _mark_in(hint: Any) -> Mark | PublicKeys | None:
+    """Return the mark in an annotation such as ``Annotated[str, Mark.PUBLIC]``, or None."""
+    metadata = getattr(hint, "__metadata__", ())
+    return next((each for each in metadata if isinstance(each, Mark | PublicKeys)), None)
 
 
 def _redact_nested(value: Any) -> Any:
@@ -131,13 +127,15 @@ def _rebuild_run(view: RunView) -> RunView:
     """Rebuild the texts that say why a live run waits."""
     if view.ended:
         return view
-    # An `unassigned` run waits for a node to execute it, and `NOBODY_YET` is the fixed text for that. Otherwise the
-    # reason names the queue in which the run waits, or is empty.
-    reason = NOBODY_YET if view.unassigned else view.queue and f"{queued_runs.REASON}{view.queue}"
-    # With `turn`, the run has waited for an operator and could continue, but its parent, schedule or queue has no room
-    # for it yet.
-    if view.turn and not reason:
+    if view.unassigned:
+        reason = NOBODY_YET  # No node executes the run yet.
+    elif view.queue:
+        reason = f"{queued_runs.REASON}{view.queue}"
+    elif view.turn:
+        # The run has waited for an operator and could continue, but its parent, schedule or queue has no room for it.
         reason = held_runs.TURN_REASON
+    else:
+        reason = ""
     # `standing` lists the run's pending steps.
     return replace(view, reason=reason, waiting_for=_waiting_for(view.standing))
 

@@ -130,7 +130,8 @@ class StoredCapabilities(BaseDurabilityCapability[Any]):
         context = current()
         # `shared` calls the function once in each attempt, and then returns the same counter.
         numbers = context.memory.shared(_run_numbers)
-        key = context.part, self.agent and self.agent.name
+        name_of_agent = self.agent and self.agent.name
+        key = context.part, name_of_agent
         numbers[key] += 1
         # A workflow's run id can be used again, and `generation` tells those uses apart. `path` names the step.
         name = digest(context.run_id, context.generation, context.path, key, numbers[key])

@@ -115,19 +115,25 @@ class StateWatch:
                 # A state that could not be read at the start, such as that of a capability loaded since, is left out.
                 if key not in self._before or self._before[key].get(name) == digest(each):
                     continue
-                # If the value cannot be stored, `obstacle` says why: "returned a Lock that cannot be restored ...".
-                encoded = encode_output(each)
-                if encoded.obstacle and isinstance(each, dict):  # Such as a `defaultdict`.
-                    encoded = encode_output(dict(each))
-                if not encoded.obstacle:
-                    changes.setdefault(key, {})[name] = encoded.text
-                    continue
-                warn(
-                    f"a call has changed `{_describe(key, name)}` to {encoded.obstacle.removeprefix('returned ')}, "
-                    "so a later attempt lacks that change. Keep plain data there, unless it is only a cache",
-                    self._turn.declared_at,
-                )
+                if (text := self._encode(key, name, each)) is not None:
+                    changes.setdefault(key, {})[name] = text
         return changes
+
+    def _encode(self, key: str, name: str, value: object) -> str | None:
+        """Return a field's new value as JSON. If it cannot be stored, warn and return None."""
+        # `obstacle` says why a value cannot be stored, in words for a tool's result: "returned a Lock that ...".
+        encoded = encode_output(value)
+        # Store a `defaultdict`, say, as a plain dict. `_assign` puts the entries back into the original kind of dict.
+        if encoded.obstacle and isinstance(value, dict):
+            encoded = encode_output(dict(value))
+        if not encoded.obstacle:
+            return encoded.text
+        warn(
+            f"a call has changed `{_describe(key, name)}` to {encoded.obstacle.removeprefix('returned ')}, "
+            "so a later attempt lacks that change. Keep plain data there, unless it is only a cache",
+            self._turn.declared_at,
+        )
+        return None
 
 
 def restore_state(turn: Turn, ctx: RunContext[Any], changes: Changes) -> None:
@@ -135,7 +141,9 @@ def restore_state(turn: Turn, ctx: RunContext[Any], changes: Changes) -> None:
 
     If a release has changed the class of a value, *park* the workflow's run: block it until its code is corrected.
     """
-    for key, value in _read(turn, ctx).items() if changes else ():
+    if not changes:
+        return
+    for key, value in _read(turn, ctx).items():
         for name, text in changes.get(key, {}).items():
             try:
                 _assign(value, name, decode_output(json.loads(text)))

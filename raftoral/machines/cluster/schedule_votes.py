@@ -76,7 +76,7 @@ def decisions(reader: Reader) -> dict[str, Decision]:
 def record(txn: Transaction, command: DeclareSchedules) -> None:
     """Replace a node's votes."""
     columns = command.schedules, command.workflows, command.digests
-    if len({*map(len, columns)}) != 1:
+    if len({len(column) for column in columns}) != 1:
         raise UsageError("each schedule has one workflow and one digest")
     key = _VOTES + command.node.to_bytes(4, "big")
     if command.schedules:
@@ -104,14 +104,15 @@ def decide(txn: Transaction) -> None:
     for schedule in sorted({*decided, *(each for own in declared.values() for each in own)}):
         old = decided.get(schedule, Decision())
         ballots = Counter(_ballots(schedule, old.workflow, declared, workflows))
-        winner, count = max(ballots.items(), key=lambda each: each[1], default=(None, 0))
-        # Without a majority, the old decision stays.
-        if winner is not None and 2 * count <= ballots.total():
-            continue
-        if winner is None and not has_application:
+        if ballots:
+            winner = max(ballots, key=ballots.__getitem__)
+            if 2 * ballots[winner] <= ballots.total():
+                continue  # Without a majority, the old decision stays.
+        elif has_application:
+            # Nobody has voted, so the nodes' code has neither the schedule nor its workflow any more.
+            winner = Vote(old.workflow, REMOVED)
+        else:
             continue  # No release has removed it: the nodes were only started without their code.
-        # If nobody has voted, the nodes' code has neither the schedule nor its workflow any more, so remove it.
-        winner = winner or Vote(old.workflow, REMOVED)
         if winner.digest != old.digest:
             # `log_time` is the timestamp of the entry that is being applied.
             at = max(old.at + 1, group_time.log_time(txn))

@@ -72,8 +72,10 @@ class Leftovers:
         while frame is not None and (at := location_of(frame)) is None:
             if frame.f_code.co_name == "__init__":
                 return  # It is part of another effect.
-            # Raftoral has created this effect for itself, and not for a line of the application. It is not tracked.
-            if frame.f_code.co_flags & CO_GENERATOR or not module_of(frame).startswith(_BUILDERS):
+            # In two cases Raftoral has created the effect for itself, so it is not tracked. A generator of the library
+            # is workflow code, which yields its own effects. And only the `_BUILDERS` return effects to their callers.
+            is_generator = frame.f_code.co_flags & CO_GENERATOR
+            if is_generator or not module_of(frame).startswith(_BUILDERS):
                 break
             inputs += frame.f_locals.values()
             frame = frame.f_back
@@ -171,9 +173,11 @@ def _state_of(value: Any) -> object:
 
 def note_used(effect: object) -> None:
     """Cross off an effect that yields other effects in its place, such as a saga, and so is never yielded itself."""
-    # `current` is the pair (workflow, `Leftovers`). The second is None outside tests.
-    if (current := current_workflow.get()) is not None and current[1] is not None:
-        current[1].on_used([effect])
+    if (current := current_workflow.get()) is None:
+        return
+    _workflow, leftovers = current
+    if leftovers is not None:  # Only tests have one.
+        leftovers.on_used([effect])
 
 
 def warn_unless_started(generator: Any, workflow: str) -> None:

@@ -105,7 +105,7 @@ def check_quorums(
         placement = management.last_placement(topology, group)
         silent = sorted(set(voters) - set(reachable))
         is_member = placement is not None and node in placement.members
-        if is_member and 2 * len(silent) >= len(voters):
+        if is_member and _lacks_majority(voters, silent):
             raise UsageError(
                 f"node {node} cannot leave group {group} now, because the group has no majority: of its "
                 f"voters {_join_ids(voters)}, {_join_ids(silent)} do not respond. Start enough of them to "
@@ -114,14 +114,14 @@ def check_quorums(
             ).as_temporary()
     if node not in management.staying_nodes(topology):
         return  # It is already leaving, so the rest was checked by the first request.
-    before = management.groups(topology)
+    voters_before = management.groups(topology)
     for group, remaining in management.voters_after_removal(topology, node, reachable).items():
         # The node does not vote in this group, so its removal changes no majority there.
-        if group != MANAGEMENT and node not in before[group]:
+        if group != MANAGEMENT and node not in voters_before[group]:
             continue
         silent = sorted(set(remaining) - set(reachable))
         # If no voter remains, this is the last node. Group 0 refuses that itself, with a better message.
-        if remaining and 2 * len(silent) >= len(remaining):
+        if remaining and _lacks_majority(remaining, silent):
             raise UsageError(
                 f"without node {node}, group {group} would be nodes {_join_ids(remaining)}, of which "
                 f"{_join_ids(silent)} do not respond, so it would have no majority. Start them, or remove "
@@ -129,10 +129,15 @@ def check_quorums(
             )
 
 
+def _lacks_majority(voters: Collection[NodeId], silent: Collection[NodeId]) -> bool:
+    """Return whether at least half of the voters are ``silent``, so that the others cannot commit."""
+    return 2 * len(silent) >= len(voters)
+
+
 def _no_quorum_message(voters: Collection[NodeId], reachable: Collection[NodeId]) -> str:
     """Explain why group 0 cannot commit, and what to do about it."""
     silent = sorted(set(voters) - set(reachable))
-    if 2 * len(silent) < len(voters):
+    if not _lacks_majority(voters, silent):
         return "group 0 currently has no leader; try again"
     return (
         f"group 0 has no majority: of its voters {_join_ids(voters)}, {_join_ids(silent)} do not "

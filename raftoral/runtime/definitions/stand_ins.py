@@ -67,10 +67,10 @@ class StandIns:
         topology, name = self._routing.topology, stand_in.name
         state = catalog.state_of(topology, name, stand_in.version)
         # The catalog's two rules: a removed number is only for the code that had it, and numbers only grow.
-        is_free = state.state != catalog.REMOVED or state.meaning_hash == stand_in.meaning_hash
-        return is_free and stand_in.version > max(
-            catalog.version_numbers(topology, name), default=0
-        )
+        if state.state == catalog.REMOVED and state.meaning_hash != stand_in.meaning_hash:
+            return False
+        highest = max(catalog.version_numbers(topology, name), default=0)
+        return stand_in.version > highest
 
     async def add(self, stand_ins: Iterable[Definition]) -> None:
         """Add the stand-ins of one workflow as drafts, unless another node has just deployed a version of it."""
@@ -114,12 +114,11 @@ class StandIns:
         topology, name = self._routing.topology, new.name
         if is_stand_in(new):
             return
-        # Whether a stand-in has this number.
-        is_taken = is_unreleased(topology, name, new.version)
+        has_stand_in = is_unreleased(topology, name, new.version)
         # `released_versions` yields the numbers that real code has, newest first. If ``new`` or a later version is
         # among them, removing stand-ins would not help.
         if (newest := next(released_versions(topology, name), 0)) >= new.version:
-            if is_taken:
+            if has_stand_in:
                 raise DefinitionRefused(catalog.older_refusal(new, newest))
             return
         later = [each for each in catalog.version_numbers(topology, name) if each > new.version]
@@ -127,7 +126,7 @@ class StandIns:
             for version in later:
                 if is_unreleased(topology, name, version):
                     await self._remove(name, version)
-        if is_taken:
+        if has_stand_in:
             # The catalog refuses if another node has freed the number first.
             with suppress(DefinitionRefused):
                 await self._free_number(new, share)
@@ -135,8 +134,7 @@ class StandIns:
     async def _free_number(self, new: Definition, share: Share) -> None:
         """Give a stand-in the code of ``new`` and remove it, since only the removed code may have its number again."""
         topology, name, version = self._routing.topology, new.name, new.version
-        key = topology, name, version
-        state = catalog.state_of(*key)
+        state = catalog.state_of(topology, name, version)
         # The stand-in has been removed with its own hash. Add it again, so that it can get the new one.
         if state.state == catalog.REMOVED and state.meaning_hash != new.meaning_hash:
             empty = Interface().encode()
@@ -145,17 +143,20 @@ class StandIns:
         await self.retire_drafts()
         # Each of the next steps reads the catalog again, since another node may be taking them too. First give the
         # stand-in the new code.
-        if (old := catalog.find(*key)) and is_unreleased(*key):
+        if (old := catalog.find(topology, name, version)) and is_unreleased(
+            topology, name, version
+        ):
             await self._routing.propose(
                 MANAGEMENT, AmendVersion(new.encode(), old.meaning_hash).encode()
             )
-        # Then remove it, if all higher stand-ins are gone. `version_numbers` returns the highest number first.
-        if catalog.version_numbers(topology, name)[:1] == [version] and is_unreleased(*key):
+        # Then remove it, if all higher stand-ins are gone.
+        highest = max(catalog.version_numbers(topology, name), default=None)
+        if highest == version and is_unreleased(topology, name, version):
             with suppress(DefinitionRefused):
                 await self._remove(name, version)
         # The stand-in could not be removed, because it or a higher stand-in has runs. It has the new code by now, so
         # activate it as the release.
-        if catalog.find(*key) and is_unreleased(*key):
+        if catalog.find(topology, name, version) and is_unreleased(topology, name, version):
             command = SetStanding(
                 name, version, catalog.ACTIVE, by="", percent=share.percent, limit=[*share.limit]
             )

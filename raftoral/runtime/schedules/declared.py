@@ -145,7 +145,8 @@ class DeclaredSchedules:
 
     async def _wait(self, *schedules: str) -> None:
         """Wait until this node has tried once to store each of these schedules, for at most `WAIT_S`."""
-        events = [each.was_tried for each in map(self._storing.__getitem__, schedules) if each.task]
+        storing = [self._storing[schedule] for schedule in schedules]
+        events = [each.was_tried for each in storing if each.task]
         try:
             async with asyncio.timeout(WAIT_S):
                 for each in events:
@@ -156,7 +157,8 @@ class DeclaredSchedules:
     async def _store(self, schedule: str, decision: Decision, was_tried: asyncio.Event) -> None:
         """Store or drop a schedule, and try again until that succeeds."""
         # `record.watch` awaits a try and notes its outcome, so that `raftoral doctor` can report repeated failures.
-        record, failures = self._background.shared(SCHEDULE, schedule), 0
+        record = self._background.shared(SCHEDULE, schedule)
+        failures = 0
         while True:
             try:
                 await record.watch(self._carry_out(schedule, decision))
@@ -193,7 +195,8 @@ class DeclaredSchedules:
 
 def pending_warnings(topology: Reader) -> Iterator[WarningView]:
     """Yield a finding of `raftoral doctor` for each schedule whose declaration on some nodes has not won."""
-    decided, outvoted = schedule_votes.decisions(topology), dict[str, list[int]]()
+    decided = schedule_votes.decisions(topology)
+    outvoted: dict[str, list[int]] = {}
     for node, own in schedule_votes.votes(topology).items():
         for schedule, vote in own.items():
             if schedule not in decided or decided[schedule].digest != vote.digest:

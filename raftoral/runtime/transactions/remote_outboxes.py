@@ -80,13 +80,14 @@ class RemoteOutboxes(Questions):
         if not self._routing.supports("ordered_inlets"):
             return True
         recorded = outbox_relays.read(self._routing.topology)
-        if name not in recorded and how == IF_RECORDED:
+        is_new = name not in recorded
+        if is_new and how == IF_RECORDED:
             return False
-        # `recorded` says for each name whether a worker has delivered it. `_poll` does not forget such an outbox, since
-        # its workers may only be down.
-        if name not in recorded or (by_worker and not recorded[name]):
+        # `recorded` says for each name whether a worker has delivered it. So the first report of a worker is recorded
+        # too: `_poll` must not forget such an outbox, since its workers may only be down.
+        if is_new or (by_worker and not recorded[name]):
             await self._routing.propose(MANAGEMENT, NoteRelay(name, by_worker).encode())
-        if name not in recorded and how == REPLACE:
+        if is_new and how == REPLACE:
             for other in sorted(outbox_relays.replaced_by(recorded, name)):
                 # Despite its name, this command also forgets an outbox.
                 await self._routing.propose(MANAGEMENT, ForgetOffers(other).encode())
@@ -118,20 +119,23 @@ class RemoteOutboxes(Questions):
 
     async def _answer(self) -> None:
         """Poll the watermarks, and answer the questions that they have reached, until none is open."""
-        # `watch` counts the time without progress. `last` is the highest watermark that all outboxes have reached.
-        watching, last, is_logged = asyncio.create_task(self.watch()), 0, False
+        watching = asyncio.create_task(self.watch())
+        # The highest watermark that all outboxes have reached so far.
+        reached = 0
+        has_logged_outage = False
         try:
             while self.open:
                 # A question that is added during this poll can use its result too, since a watermark stays true.
                 watermarks = await self._poll()
                 until = min(watermarks.values(), default=DUE_MAX)
-                if until > last:
-                    last, is_logged = until, False
+                if until > reached:
+                    reached, has_logged_outage = until, False
                     self.note_progress()
                 self._close([each for each in self.open if each.until <= until], until)
-                if self.is_overdue and not is_logged:
-                    is_logged = True
-                    _log_outage(min(watermarks, key=watermarks.__getitem__))
+                if self.is_overdue and not has_logged_outage:
+                    has_logged_outage = True
+                    furthest_behind = min(watermarks, key=watermarks.__getitem__)
+                    _log_outage(furthest_behind)
                 if self.open:
                     await asyncio.sleep(CHECK_EVERY_S if self.is_overdue else POLL_S)
         finally:
@@ -142,8 +146,8 @@ class RemoteOutboxes(Questions):
         responses = await self._watermarks_method.on_all()
         has_every_report = len(responses) == len(self._routing.nodes())
         latest: dict[str, int] = {}
-        for has_all, watermarks, *_ in responses.values():
-            has_every_report &= has_all
+        for have_its_relays_reported, watermarks, *_ in responses.values():
+            has_every_report &= have_its_relays_reported
             for name, watermark in watermarks:
                 latest[name] = max(watermark, latest.get(name, 0))
         for name, by_worker in outbox_relays.read(self._routing.topology).items():

@@ -92,8 +92,10 @@ class ExitGate(Runner):
 
         def is_over() -> bool:
             now = self._sink.loop.time()
-            # No time at the gate counts, or the stop has not had its minimum yet.
-            if closed_at is None or not self._uses_grace or now - stop_at < GRACE_MIN_S:
+            # No time at the gate counts, so there is nothing to deduct from the stop's period.
+            if closed_at is None or not self._uses_grace:
+                return False
+            if now - stop_at < GRACE_MIN_S:
                 return False
             # Each attempt gets a whole period, counted from the closing or from the start of its code (`begun_at`),
             # whichever is later.

@@ -39,6 +39,10 @@ log = OwnLogger("raftoral.remote")
 
 TIMEOUT_S: Final = 4.0
 """How long a deploy waits for a worker's finding."""
+_NAME: Final = 0
+"""The position of the name in the row that declares an activity."""
+_NO_VERSION: Final = 0
+"""The version of an activity in the (name, version) pairs that `allowed_in` returns. Only workflows have versions."""
 
 
 def _declarations(definition: Definition, names: Container[str]) -> bytes:
@@ -47,8 +51,8 @@ def _declarations(definition: Definition, names: Container[str]) -> bytes:
         return b""
     # `ir` is the workflow's compiled form.
     unit = lang.compile.load(definition.ir).unit
-    # Each row starts with the activity's name. The records and enums are the types that rows may use.
-    rows = [row for row in unit.activities if row[0] in names]
+    rows = [row for row in unit.activities if row[_NAME] in names]
+    # The records and enums are the types to which the rows may refer.
     return pack_record([rows, unit.records, unit.enums]) if rows else b""
 
 
@@ -109,22 +113,29 @@ async def check_workers(
             view.mismatches.append(
                 f"{definition} does not match the activities of worker {session.name}: {result}"
             )
-    # Warn of the activities that nobody has checked. Each node checks its own (`by_node`). `elsewhere` has the
-    # activities that may need another process. If no node has one of those, and no worker was asked about it, its
-    # workers are gone, stopping or silent.
-    checked = {name for name, _ in chosen}.union(
-        *(each.activities for each in offers.by_node.values())
-    )
-    absent = [name for name in names if name in offers.elsewhere and name not in checked]
-    # The workflow's source can turn this warning off for an activity. The result has (name, version) pairs, with
-    # version 0 for an activity.
-    allowed = allowed_in(definition.source, ACTIVITY_DIFFERS) if absent else ()
-    if absent := [name for name in absent if (name, 0) not in allowed]:
+    if absent := _unchecked(definition, names, {name for name, _ in chosen}, offers):
         view.warnings.append(
             f"no worker is connected for {', '.join(absent)}, so the declarations of {definition} are not checked "
             f"[{ACTIVITY_DIFFERS}]"
         )
     return view
+
+
+def _unchecked(
+    definition: Definition, names: Iterable[str], asked: set[str], offers: Offers
+) -> list[str]:
+    """Return those of a workflow's activities, ``names``, that deserve a warning because nobody has compared them.
+
+    Suppose that only a worker has ever had `render`, and that it is stopped now. Then no node has checked `render`, and
+    it is not among the activities about which a worker was ``asked``.
+    """
+    # Each node checks its own activities.
+    checked = asked.union(*(each.activities for each in offers.by_node.values()))
+    # `elsewhere` has the known activities that this node may have to leave to another process.
+    absent = [name for name in names if name in offers.elsewhere and name not in checked]
+    # A comment in the workflow's source can turn this warning off for an activity.
+    silenced = allowed_in(definition.source, ACTIVITY_DIFFERS) if absent else ()
+    return [name for name in absent if (name, _NO_VERSION) not in silenced]
 
 
 async def _ask(definition: Definition, session: Session, names: Collection[str]) -> str | None:
