@@ -46,12 +46,15 @@ def failed_event(wait: ComputeWait, failure: Failure, last: AttemptOutcome) -> A
     """
     # If the last attempt never started, the earlier attempts decide.
     outcome = wait.outcome if last is AttemptOutcome.NOT_STARTED else last
+    # Some failures tell the outcome themselves: a timeout means UNKNOWN, whatever the caller has seen.
     if (implied := outcome_of_failure(failure)).may_have_effect:
         outcome = implied
     elif outcome is AttemptOutcome.UNKNOWN:
         # Mark the failure too, since workflow code sees only the failure, and not the event's outcome.
         failure = keep_outcome_unknown(failure, always=True)
-    # `wait.parts` has the step's saved parts, and `wait.reached` counts those that its attempts got through.
+    # Suppose that an import has saved three of its five parts, and the last attempt then fails without any effect. The
+    # step as a whole has still had one. `wait.parts` has the saved parts, and `wait.reached` counts those that its
+    # attempts got through.
     elif wait.parts or wait.reached or wait.outcome is AttemptOutcome.PARTIAL:
         outcome = AttemptOutcome.PARTIAL  # Some attempt has done part of the work.
     # The events of early releases have no such field, and their runs keep that form.
@@ -79,7 +82,8 @@ def outcome_of_raising(wait: ComputeWait, name: str, classes: Sequence[str]) -> 
             # interrupt such a step. So the activity has noticed the cancellation, and has stopped by itself.
             return AttemptOutcome.PARTIAL
         return outcome_of_interruption(wait)
-    # asyncio has cancelled the activity's task, which can happen in the middle of its work.
+    # asyncio has cancelled the activity's task, which can happen in the middle of its work. `classes` has the qualified
+    # names of the exception's classes, and so tells asyncio's error from another one of the same name.
     is_task_cancelled = name == "CancelledError" and all(
         each.startswith("asyncio.") for each in classes
     )

@@ -1,11 +1,11 @@
 """Reports the steps that may have been running when an operator terminated their run.
 
-``terminate`` ends a run at once, while it charges a card. That attempt has left no event, so the run's Raft group does
-not know of it, and would show no sign that the card may have been charged. Only a replay shows which steps were pending
-(its *waits*).
+Suppose that ``terminate`` ends a run while it charges a card. That attempt has left no event, so the Raft group that
+stores the run would show no sign that the card may have been charged. Only a *replay*, which runs the workflow's code
+over its history, shows which steps were pending (its *waits*).
 
-So each member that can replay the run reports the steps that are *in doubt*, which may have done their work, and the
-group lists them for operators (`raftoral.machines.runs.unrecorded_doubts`).
+So each node of the group that can replay the run reports the steps that are *in doubt*, which may have done their work.
+The group lists them for operators (`raftoral.machines.runs.unrecorded_doubts`).
 """
 
 from __future__ import annotations

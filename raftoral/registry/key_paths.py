@@ -75,6 +75,7 @@ def key_of(call: Invocation, parameters: Parameters, path: str) -> str:
     """Return the key at ``path`` in a call's arguments. Raises `InvalidInput` if there is none."""
     # A step may name a method without its object, as in `Shop.price`. That `unbound` call has no argument for `self`.
     names = parameters.positional[1:] if call.unbound else parameters.positional
+    # The call's arguments by parameter. The path's first name selects one of them.
     value: Any = {
         **parameters.defaults,
         **dict(zip(names, call.args, strict=False)),
@@ -90,6 +91,7 @@ def key_of(call: Invocation, parameters: Parameters, path: str) -> str:
         # `key_text` raises for a type that is no key. `queue_key` replaces a long or unprintable key by its digest.
         return queue_key(key_text(value))
     except UsageError:
+        # A text is refused only if it is empty.
         found = "empty" if isinstance(value, str) else f"of the type {type(value).__name__}"
         raise InvalidInput(
             f"that is {found} in this call, and a key is a text, an integer or a UUID"
@@ -102,6 +104,7 @@ def check(activity: Activity[Any, Any]) -> None:
     if activity.place is None or not (path := activity.place.key_path):
         return
     first, *parts = path.split(".")
+    # Follow the path through the annotations. `kind` is the type reached so far, and `Any` if it is not declared.
     kind = _bare(resolve(activity.function).hints.get(first, Any))
     prefix = f'activity {activity.name}: key="{path}"'
     for part in parts:
@@ -111,6 +114,7 @@ def check(activity: Activity[Any, Any]) -> None:
         if not _is_record(kind):
             return
         fields = resolve(kind).hints
+        # A name that is no field may still be a property, or belong to a subclass or to a model that allows extras.
         if part not in fields and not hasattr(kind, part) and not _may_have_more(kind):
             advice = did_you_mean(part, fields)
             raise UsageError(
@@ -132,6 +136,7 @@ def _bare(kind: Any) -> Any:
 
 def _is_record(kind: Any) -> bool:
     """Return whether a type declares its fields."""
+    # The three attributes mark a named tuple, a Pydantic model and a msgspec struct.
     return isinstance(kind, type) and (
         dataclasses.is_dataclass(kind)
         or is_typeddict(kind)
@@ -141,5 +146,6 @@ def _is_record(kind: Any) -> bool:
 
 def _may_have_more(kind: type) -> bool:
     """Return whether a record's objects may have attributes that it does not declare."""
+    # A Pydantic model may accept undeclared fields. And the argument may be of a subclass, which may add some.
     allows_extra = getattr(kind, "model_config", {}).get("extra") == "allow"
     return allows_extra or bool(kind.__subclasses__())

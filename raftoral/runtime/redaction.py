@@ -161,18 +161,20 @@ def _waiting_for(steps: list[StandingView]) -> str:
 
 @rebuild_messages.register
 def _rebuild_attempt(view: AttemptView) -> AttemptView:
+    # The error's message may quote data, so only its name is shown.
     return replace(view, error=view.error_name)
 
 
 @rebuild_messages.register
 def _rebuild_definition(view: DefinitionView) -> DefinitionView:
-    # `check` reports how live runs replay on the code. Each of the `replays` has a public line about that.
+    # `check` is the report on how live runs replay on newly deployed code, and may quote their data. Each of the
+    # `replays` has a public `line` that sums it up.
     return replace(view, check="\n".join(each.line for each in view.replays))
 
 
 @rebuild_messages.register
 def _rebuild_warning(view: WarningView) -> WarningView:
-    # Only a warning about one run can quote data.
+    # A warning that names a `run` may quote that run's error, so it gets a fixed text.
     return replace(view, text=f"run {view.run} is stuck on this node") if view.run else view
 
 
@@ -186,4 +188,5 @@ _REPLAY_FAULTS: Final = {
 
 @rebuild_messages.register
 def _rebuild_replay(view: ReplayView) -> ReplayView:
+    # `fault` is the public code of what went wrong, and `problem` was the full message.
     return replace(view, problem=_REPLAY_FAULTS.get(view.fault, ""))

@@ -128,7 +128,8 @@ class StoredCapabilities(BaseDurabilityCapability[Any]):
         if not is_in_attempt():
             return None
         context = current()
-        # `shared` calls the function once in each attempt, and then returns the same counter.
+        # `context.memory` lives as long as the attempt. Its `shared` calls the function once, and then returns the same
+        # counter. So each attempt numbers the agent's runs from 1.
         numbers = context.memory.shared(_run_numbers)
         name_of_agent = self.agent and self.agent.name
         key = context.part, name_of_agent
@@ -146,6 +147,7 @@ class StoredCapabilities(BaseDurabilityCapability[Any]):
 
         The copy registers the run's model, since operations find a model by its id.
         """
+        # There is no agent to bind to, no model to register, or no attempt in which to store anything.
         if ctx.agent is None or not isinstance(ctx.model, Model) or not is_in_attempt():
             return self
         # No copy is needed if the engine is bound to the agent, and can find the run's model: that is the agent's own
@@ -250,6 +252,7 @@ class _BoundOperation:
         # Store nothing outside a turn of an activity, or for an operation that belongs to no capability.
         if operations is None or not isinstance(operation, CapabilityOperationId):
             return codec.load(await body())
+        # A method of a capability has `arguments`. For a call of the workspace, the `call` takes their place.
         arguments = (
             params.arguments if isinstance(params, CapabilityOperationParams) else params.call
         )
@@ -266,6 +269,8 @@ class _Waiter(ExternalEventWaiter):
     async def wait(self, name: str, *, ask: Any, timeout: timedelta | None) -> Any:
         async def body() -> dict[str, Any]:
             variables = self._outside.copy()
+            # `_outside` was copied earlier. Give the copy the current `ActivityContext`, which names the part in
+            # progress.
             variables.run(attempt_context.set, current())
             # Pydantic AI passes this call to the waiter of the current context. So it runs in `variables`, which has no
             # such waiter, or it would come back to this method forever.

@@ -5,7 +5,10 @@ The node dies after the third. Without this code, the next attempt would count f
 
 A later attempt of the activity reuses the stored result of a call, and runs neither the tool nor the hooks around it.
 So `StateWatch` finds the call's changes, which are stored with its result, and `restore_state` repeats them. Hooks
-outside calls run again, and rebuild the rest. A *turn* is one run of the agent.
+outside calls run again, and rebuild the rest.
+
+The agents are Pydantic AI's, and run inside an activity. A `Turn` is Raftoral's record of one run of an agent, and
+``ctx`` is Pydantic AI's context of the same run.
 
 A *state* is one of these:
 
@@ -64,6 +67,7 @@ _INSIDE_CALLS: Final = (
 @by_type
 def declared_states(kind: type) -> dict[str, Any]:
     """Return the `CapabilityState` attributes of a class, by name."""
+    # Base classes come first, so that a subclass's attribute replaces theirs.
     members = {name: each for base in kind.__mro__[::-1] for name, each in vars(base).items()}
     return {name: each for name, each in members.items() if isinstance(each, _DECLARATION)}
 
@@ -102,6 +106,7 @@ class StateWatch:
 
     def __init__(self, turn: Turn, ctx: RunContext[Any]) -> None:
         self._turn, self._ctx = turn, ctx
+        # Keep digests, and not the values, since a call may change a value in place.
         self._before = {
             key: {name: digest(each) for name, each in _fields(value).items()}
             for key, value in _read(turn, ctx).items()
@@ -180,6 +185,7 @@ def _fields(value: Any) -> dict[str, Any]:
         return {"": value}
     if isinstance(value, AbstractCapability):
         return {name: each for name, each in vars(value).items() if isinstance(each, _SCALARS)}
+    # The declared fields, as of a dataclass; or else the attributes of a plain object; or else the value itself.
     return members_of(value) or getattr(value, "__dict__", None) or {"": value}
 
 

@@ -75,6 +75,7 @@ def decisions(reader: Reader) -> dict[str, Decision]:
 
 def record(txn: Transaction, command: DeclareSchedules) -> None:
     """Replace a node's votes."""
+    # The command has three parallel lists. They are stored as rows of (schedule, workflow, digest).
     columns = command.schedules, command.workflows, command.digests
     if len({len(column) for column in columns}) != 1:
         raise UsageError("each schedule has one workflow and one digest")
@@ -114,7 +115,8 @@ def decide(txn: Transaction) -> None:
         else:
             continue  # No release has removed it: the nodes were only started without their code.
         if winner.digest != old.digest:
-            # `log_time` is the timestamp of the entry that is being applied.
+            # `log_time` is the timestamp of the entry that is being applied. Two entries may have the same one, but
+            # the later decision must still have the greater `at`.
             at = max(old.at + 1, group_time.log_time(txn))
             txn.put(DECISIONS + schedule.encode(), pack_record(Decision(*winner, at)))
 
@@ -130,6 +132,7 @@ def _ballots(
     ``last_workflow`` is the workflow of the decision in force.
     """
     declaring = {node: own[schedule] for node, own in declared.items() if schedule in own}
+    # A release may point the schedule at another workflow, so the old one and each newly declared one count.
     names = {last_workflow, *(each.workflow for each in declaring.values())}
     # These nodes have the schedule's workflow but do not declare the schedule, so they vote for its removal.
     lacking = [
@@ -141,6 +144,10 @@ def _ballots(
 
 
 def reset(txn: Transaction) -> None:
-    """Have each schedule decided again after a restore, since its group may be older or newer than group 0."""
+    """Have each schedule decided again, after the cluster was restored from a backup.
+
+    Each group is backed up at its own moment. So group 0 may have decided on 04:00 while the schedule's group still has
+    03:00, or the other way round. A new decision makes the nodes store the schedule again.
+    """
     for schedule, old in decisions(txn).items():
         txn.put(DECISIONS + schedule.encode(), pack_record(old._replace(digest=_UNKNOWN)))

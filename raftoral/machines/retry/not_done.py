@@ -57,9 +57,11 @@ def record(context: CommandContext, run: Run, hold: held_steps.Hold) -> None:
 
     ``hold`` is the record by which the step is listed for operators.
     """
-    # A retry cannot reach a step from before the run continued as new or started again, so nothing is stored for one.
-    # Either of those changes `key_generation`, and `hold.keys` is the value that it had when the step ran. A log entry
-    # from before the feature "retry.not_done" must store nothing either, as it did then.
+    # Suppose that the run has continued as new, or started again, since the step ran. A retry cannot go back that far,
+    # so the verdict is of no use. Both change the run's `key_generation`, and `hold.keys` is the step's value of it.
+    #
+    # `supports` is false for a log entry from before this feature. Such an entry stored nothing then, and must store
+    # nothing when it is applied again, or the replicas would differ.
     if hold.keys == run.key_generation and context.supports("retry.not_done"):
         context.txn.put(keyspace.not_done_key(run.id, hold.path), keyspace.u64(run.length))
 
@@ -75,13 +77,13 @@ def stored(reader: Reader, run: Run) -> dict[str, int]:
 def find(reader: Reader, run: Run, events: Sequence[Event]) -> Verdicts:
     """Return the verdicts on a run that has ended with these events."""
     lengths = stored(reader, run)
-    # The steps that still wait for an operator's verdict.
+    # The steps that still wait for an operator's verdict, and that a retry can reach (see `record`).
     listed = {
         each.path for each in held_steps.listed(reader, run) if each.keys == run.key_generation
     }
     if not (lengths or listed):
         return NO_VERDICTS
-    # A `Remembered` event is a result that was saved with `remember`.
+    # A result that was saved with `remember` proves that work was done, so no verdict covers such a step.
     with_saved_results = {each.path for each in events if isinstance(each, Remembered)}
     last_at = {path_of(each): at for at, each in enumerate(events)}
     # A verdict does not count if its step has an event from after it, such as another attempt.
@@ -129,9 +131,9 @@ def restart(events: Sequence[Event], cut: Cut, steps: Collection[str]) -> Cut:
     """
     if not steps:
         return cut
-    # Below, `AttemptState` stands for all events about a step's attempts, such as a failed one.
     ended = {path_of(events[at]) for at in cut.kept if isinstance(events[at], ActivityEnded)}
     restarted = {path for path in steps if not path.startswith(UNDO)} - ended
+    # An `AttemptState` is any event that records the attempts or the deadline of a step, such as a failed attempt.
     kept = [
         at
         for at in cut.kept

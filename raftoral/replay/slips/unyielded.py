@@ -11,6 +11,8 @@ An *effect* is an object such as that `Compute`, which does something only when 
 In tests, each replay has a `Leftovers`. It notes every effect that the application creates, and crosses it off when it
 is yielded or given to another effect. An effect that is freed before that, or that remains at the run's end, is
 reported. It also keeps a fingerprint of each checkpoint's recorded value, and compares that later.
+
+A similar mistake outside workflows is to call a workflow like a plain function; see `warn_unless_started`.
 """
 
 from __future__ import annotations
@@ -71,7 +73,8 @@ class Leftovers:
         # library.
         while frame is not None and (at := location_of(frame)) is None:
             if frame.f_code.co_name == "__init__":
-                return  # It is part of another effect.
+                # The constructor of another effect is creating it, and only that outer effect has to be yielded.
+                return
             # In two cases Raftoral has created the effect for itself, so it is not tracked. A generator of the library
             # is workflow code, which yields its own effects. And only the `_BUILDERS` return effects to their callers.
             is_generator = frame.f_code.co_flags & CO_GENERATOR
@@ -153,9 +156,10 @@ def _state_of(value: Any) -> object:
     if isinstance(value, set | frozenset):
         return frozenset(map(_state_of, value))
     if isinstance(value, Enum):
+        # A member of an enum is a singleton, so its identity stands for its value.
         return id(value)
     if isinstance(value, str | int | float | bytes):
-        # In Python, -1 and -2 have the same hash.
+        # In Python, -1 and -2 have the same hash. The second item makes a change from one to the other visible.
         return value, value == -1
     # A value of the standard library, such as a date or a decimal, is compared by its `repr`.
     if kind.__module__.partition(".")[0] in sys.stdlib_module_names:
@@ -185,6 +189,7 @@ def warn_unless_started(generator: Any, workflow: str) -> None:
 
     Python warns in the same way about a coroutine that is never awaited. Calls in workflow code are not checked.
     """
+    # Frame 1 is the library's code that calls this function, and `caller` is whoever has called the workflow.
     caller = sys._getframe(1).f_back  # noqa: SLF001
     if caller is None or current_workflow.get() is not None or (at := location_of(caller)) is None:
         return

@@ -59,6 +59,7 @@ class Removal:
         check_quorums(topology, node, reachable, current_voters)
         # In the command, 0 selects the configured default. So a stated period of 0 is sent as 1 ms.
         grace_ms = 0 if grace is None else max(1, millis_of(grace))
+        # The leaving node's replicas move only to the `living` nodes.
         command = RemoveNode(node, living=sorted(reachable), grace=grace_ms).encode()
         result = await self._routing.propose(MANAGEMENT, command)
         return None if value_of(result) == "gone" else node
@@ -100,8 +101,9 @@ def check_quorums(
 
     ``current_voters`` maps each execution group to its current voters.
     """
+    # First, each group of the node needs a majority now, to commit the removal.
     for group, voters in current_voters.items():
-        # The members that the group has last reported to group 0.
+        # `placement` has the members that the group has last reported to group 0, or is None if it has not reported.
         placement = management.last_placement(topology, group)
         silent = sorted(set(voters) - set(reachable))
         is_member = placement is not None and node in placement.members
@@ -114,9 +116,11 @@ def check_quorums(
             ).as_temporary()
     if node not in management.staying_nodes(topology):
         return  # It is already leaving, so the rest was checked by the first request.
+    # Second, each group needs a majority afterwards, with the voters that it would then have.
     voters_before = management.groups(topology)
     for group, remaining in management.voters_after_removal(topology, node, reachable).items():
-        # The node does not vote in this group, so its removal changes no majority there.
+        # If the node does not vote in an execution group, its removal changes no majority there. `voters_before` lacks
+        # group 0, which is always checked.
         if group != MANAGEMENT and node not in voters_before[group]:
             continue
         silent = sorted(set(remaining) - set(reachable))

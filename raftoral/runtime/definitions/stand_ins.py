@@ -85,6 +85,7 @@ class StandIns:
 
     def in_order(self, command: DeployAll, definitions: Sequence[Definition]) -> DeployAll:
         """Return a deploy with its ``definitions`` in ascending order, without the stand-ins that cannot be added."""
+        # Work with the indexes into ``definitions``, since the command has parallel lists.
         kept = [
             at for at, each in enumerate(definitions) if not is_stand_in(each) or self.can_add(each)
         ]
@@ -115,12 +116,14 @@ class StandIns:
         if is_stand_in(new):
             return
         has_stand_in = is_unreleased(topology, name, new.version)
-        # `released_versions` yields the numbers that real code has, newest first. If ``new`` or a later version is
-        # among them, removing stand-ins would not help.
+        # `released_versions` yields the numbers that real code has, newest first. Suppose that real code has version 3,
+        # and ``new`` is version 2. Numbers only grow, so removing stand-ins would not help. If 2 is a stand-in, refuse.
+        # Otherwise no stand-in is in the way, and the deploy's usual checks decide.
         if (newest := next(released_versions(topology, name), 0)) >= new.version:
             if has_stand_in:
                 raise DefinitionRefused(catalog.older_refusal(new, newest))
             return
+        # The highest comes first.
         later = [each for each in catalog.version_numbers(topology, name) if each > new.version]
         with suppress(DefinitionRefused):  # A stand-in with runs stays, and so do those below it.
             for version in later:
@@ -164,4 +167,5 @@ class StandIns:
 
     async def _remove(self, name: str, version: int) -> None:
         assert self.set_state is not None, "the engine sets it before it deploys"
+        # `ALL` is the default share, "" names no author, and `NOTE` keeps the number marked as a stand-in's.
         await self.set_state(name, version, catalog.REMOVED, ALL, "", NOTE)

@@ -112,6 +112,8 @@ class DeclaredSchedules:
             return
         for schedule, decision in schedule_votes.decisions(self._routing.topology).items():
             old = self._storing.get(schedule)
+            # `at` is the time of a decision, so an equal one means that this node has already seen it. A newer decision
+            # replaces the old one, whose work is cancelled.
             if old is not None and old.at == decision.at:
                 continue
             if old is not None and old.task is not None:
@@ -131,6 +133,7 @@ class DeclaredSchedules:
         then creates the same schedule by a call of ``put_schedule``. That call must come after the removal.
         """
         if schedule in self._storing:
+            # Catch up with group 0, which may have a newer decision than this node has seen.
             await self._routing.barrier(MANAGEMENT)
             await self._wait(schedule)
 
@@ -138,6 +141,7 @@ class DeclaredSchedules:
         """Return whether a node's declaration of a schedule is in force."""
         topology = self._routing.topology
         decision = schedule_votes.decisions(topology).get(schedule)
+        # The decision alone does not tell: it may be a removal, or no node may declare those settings any more.
         return decision is not None and any(
             schedule in own and own[schedule].digest == decision.digest
             for own in schedule_votes.votes(topology).values()

@@ -76,7 +76,8 @@ class RemoteOutboxes(Questions):
         self._watermarks[outbox] = watermark
         if not by_worker:
             self._own.add(outbox)
-        # Outboxes are recorded only once all nodes have been upgraded to a release with this feature.
+        # Outboxes are recorded only once all nodes have been upgraded to a release with this feature, which is named
+        # "ordered_inlets". Until then, respond as if this one were on record.
         if not self._routing.supports("ordered_inlets"):
             return True
         recorded = outbox_relays.read(self._routing.topology)
@@ -104,6 +105,7 @@ class RemoteOutboxes(Questions):
 
     def is_awaited(self) -> bool:
         """Return whether a due timer must wait for an outbox that this node lacks."""
+        # The base class says no only on a node for development that has never been able to read the outbox.
         return bool(self.lacking()) and super().is_awaited()
 
     def add(self, question: Question) -> None:
@@ -127,6 +129,8 @@ class RemoteOutboxes(Questions):
             while self.open:
                 # A question that is added during this poll can use its result too, since a watermark stays true.
                 watermarks = await self._poll()
+                # The outbox that is furthest behind decides. If none is lacking any more, `DUE_MAX`, the latest
+                # possible date, answers every question.
                 until = min(watermarks.values(), default=DUE_MAX)
                 if until > reached:
                     reached, has_logged_outage = until, False
@@ -144,6 +148,7 @@ class RemoteOutboxes(Questions):
     async def _poll(self) -> dict[str, int]:
         """Return the latest watermark of each outbox that this node lacks; 0 if no node has one."""
         responses = await self._watermarks_method.on_all()
+        # Whether every node has responded, and each has heard from all of its own relays.
         has_every_report = len(responses) == len(self._routing.nodes())
         latest: dict[str, int] = {}
         for have_its_relays_reported, watermarks, *_ in responses.values():

@@ -71,12 +71,12 @@ class ExitGate(Runner):
             return [each for each in attempts if not each.over]
 
         with logging_awaited(running):
-            # Wait until none is running, but for at most one grace period. While the second argument returns any
-            # attempt, `wait` expects the longer wait below, and does not end the process when the period is over.
+            # Wait until none is running, but for at most one grace period. The command line would end the process just
+            # after that period. The second argument prevents that while an attempt runs, as a longer wait may follow.
             await wait.for_grace(lambda: not running(), running)
-            # Then keep waiting, by default without a limit. That is safe only if the node's stop comes next. If another
-            # thread or `atexit` hook has yet to run, an attempt may be waiting for it, as for an event that the hook
-            # sets, and the process would never exit.
+            # Then keep waiting, by default without a limit. That is safe only if the node's stop comes next: no thread
+            # of the application is left (`close`), and no `atexit` hook runs before ours (`uses_grace`). Otherwise an
+            # attempt may be waiting for an event that such a hook sets, and the process would never exit.
             if close and uses_grace:
                 await wait.for_unrepeatable(running)
         self._sink.loop.call_later(REOPEN_AFTER_S, self._open)
@@ -98,7 +98,8 @@ class ExitGate(Runner):
             if now - stop_at < GRACE_MIN_S:
                 return False
             # Each attempt gets a whole period, counted from the closing or from the start of its code (`begun_at`),
-            # whichever is later.
+            # whichever is later. One that has not begun counts from now, unless it waits at the gate and so will not
+            # begin. If no attempt is left, there is nothing to cut short.
             starts = [each.begun_at or now for each in in_flight() if each not in self._waiting]
             return bool(starts) and now - max(closed_at, *starts) >= grace_s
 
@@ -107,6 +108,7 @@ class ExitGate(Runner):
     def _open(self) -> None:
         """Let the attempts start again, because the node has not been stopped after all."""
         self.closed_at = None
+        # Their runs start the steps anew, and the open gate then lets them through to a real runner.
         for attempt in [*self._waiting]:
             self._return_to_run(attempt)
 

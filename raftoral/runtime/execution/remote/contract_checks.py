@@ -76,9 +76,11 @@ async def deployed_declarations(topology: Reader, names: Container[str]) -> list
     """
     found, room = [], REQUEST_BYTES_MAX
     for definition in catalog.in_use(topology):
+        # A workflow whose declarations do not fit is skipped, and a smaller one after it may still fit.
         if 0 < len(data := _declarations(definition, names)) <= room:
             found.append((str(definition), data))
             room -= len(data)
+        # There may be many workflows to load, so let the node's other tasks run between them.
         await asyncio.sleep(0)
     return found
 
@@ -93,8 +95,9 @@ async def check_workers(
     """
     view = WorkerCheckView(mismatches=[], warnings=[])
     names = lang.compile.activities(definition.ir) if definition.kind == "rwf" else ()
-    # For each (activity, signature), the connection (`Session`) to ask. Other nodes have sessions too, which are
-    # skipped. So are workers that are stopping or have stopped responding.
+    # For each (activity, signature), the connection (`Session`) to ask. A later session replaces an earlier one. A
+    # session with a `node` is another node's and no worker's. A worker that is stopping (`is_draining`) or has stopped
+    # responding (`is_silent`) might never answer.
     chosen = {
         (name, each.offers[name].signature): each
         for each in sessions
@@ -102,6 +105,7 @@ async def check_workers(
         for name in names
         if name in each.offers
     }
+    # Group the activities by worker, so that each worker gets one request.
     assigned: dict[Session, list[str]] = {}
     for (name, _), session in chosen.items():
         assigned.setdefault(session, []).append(name)
