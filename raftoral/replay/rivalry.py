@@ -119,7 +119,7 @@ def rivals_of(
     def may_end_contest(branch: Branch) -> bool:
         if branch.cancelling or lookahead.may_end(branch.generator):
             return not branch.cancelling
-        return has_earlier() and lookahead.may_raise_in_call(branch.generator)
+        return has_earlier() and lookahead.may_end_by_error(branch.generator)
 
     for rival in rival_branches(replay, path, may_end_contest):
         waits = [branch.blocked for branch in live_branches(rival)]

@@ -149,7 +149,7 @@ def _of_statement(statement: nodes.Statement) -> _Ends:
         case nodes.Race(arms=arms):
             return _either(*map(_of_arm, arms))
         case nodes.Parallel(limits=limits, branches=branches):
-            return _of_parallel([_of_branch(each.body) for each in branches], limits)
+            return _of_parallel([each.body for each in branches], limits)
         case nodes.ParallelFor(body=body):
             # The list may be empty.
             return _either(_of_branch(body), _going_on(_NOTHING))
@@ -202,7 +202,8 @@ def _of_branch(body: nodes.Block) -> _Ends:
     return ends
 
 
-def _of_parallel(branches: list[_Ends], limits: nodes.Limits) -> _Ends:
+def _of_parallel(bodies: list[nodes.Block], limits: nodes.Limits) -> _Ends:
+    branches = [*map(_of_branch, bodies)]
     # The failure of one branch can end the group, whatever the others still wait for.
     ends = _either(*branches)
     # With `min` (`least`), so can one success.
@@ -211,7 +212,10 @@ def _of_parallel(branches: list[_Ends], limits: nodes.Limits) -> _Ends:
     succeeding = [each[_Way.ON] for each in branches]
     # A group that tolerates failures goes on after a failed branch too.
     if limits.returns_outcomes or (limits.failures, limits.failures_percent) != (None, None):
-        succeeding = [each[_Way.ON] | each[_Way.FAIL] | each[_Way.LIMIT] for each in branches]
+        succeeding = [
+            each[_Way.ON] | each[_Way.FAIL] | each[_Way.LIMIT] | (_WORK if _has_call(body) else {})
+            for each, body in zip(branches, bodies, strict=True)
+        ]
         ends = _either(ends, *map(_going_on, succeeding))
     # These branches can end neither at once nor with a step, so the group needs a message for each.
     needed = [waits for last in succeeding if len(waits := _waits(last)) == len(last)]
@@ -220,6 +224,11 @@ def _of_parallel(branches: list[_Ends], limits: nodes.Limits) -> _Ends:
     elif needed:
         ends[_Way.ON] = _only(_Together(_waits(ends[_Way.ON]), needed))
     return ends
+
+
+def _has_call(block: nodes.Block) -> bool:
+    """Return whether a block has a step that can fail."""
+    return any(isinstance(each, nodes.Compute | nodes.Call | nodes.Ask) for each in parts(block))
 
 
 def _after(before: _Last, ends: _Ends) -> _Ends:

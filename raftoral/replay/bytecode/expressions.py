@@ -164,6 +164,7 @@ class Function:
         self.yields: dict[int, Expression] = {}
         self.returns: dict[int, Expression] = {}
         self.raises: set[int] = set()
+        self.bare_raises: set[int] = set()
         self.calls: dict[int, Call] = {}
         entries = {n for n, each in enumerate(self._all) if each.opname == "PUSH_EXC_INFO"}
         self.exits = {n for n in entries if self._all[n + 1].opname == "WITH_EXCEPT_START"}
@@ -322,6 +323,8 @@ class Function:
                 self.returns[n] = stack[-1]
             case "RAISE_VARARGS":
                 self.raises.add(n)
+                if not self._all[n].arg:
+                    self.bare_raises.add(n)
             case "LOAD_SPECIAL" if self._all[n].argrepr == "__exit__":
                 self.managers.append(stack[-1])
             case "STORE_ATTR":

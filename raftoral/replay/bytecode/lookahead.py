@@ -40,7 +40,7 @@ class Declared(NamedTuple):
 
 
 _DECLARED: Final[WeakKeyDictionary[Any, Declared]] = WeakKeyDictionary()
-_MAY_RAISE: Final[WeakKeyDictionary[Any, bool]] = WeakKeyDictionary()
+_MAY_END_BY_ERROR: Final[WeakKeyDictionary[Any, bool]] = WeakKeyDictionary()
 
 
 def declare[G](generator: G, declared: Declared) -> G:
@@ -79,17 +79,22 @@ def may_end(generator: object) -> bool:
     return True
 
 
-def may_raise_in_call(generator: object) -> bool:
-    """Return whether a generator can come to a ``raise`` in a function that it has yet to call.
+def may_end_by_error(generator: object) -> bool:
+    """Return whether a generator can end in an exception handler, or by a ``raise`` in a function that it calls.
 
     A listener's ``while True`` has no exit, but calls ``check(note)``, which refuses a bad note. The search is costly
     and covers the whole loop, so it is made once for each generator.
     """
     if type(generator) is not GeneratorType or isinstance(scopes := _scopes(generator), Declared):
         return False
-    if generator not in _MAY_RAISE:
-        _MAY_RAISE[generator] = can_reach_raise(scopes)
-    return _MAY_RAISE[generator]
+    if generator not in _MAY_END_BY_ERROR:
+        _MAY_END_BY_ERROR[generator] = all(map(_may_return, scopes)) or can_reach_raise(scopes)
+    return _MAY_END_BY_ERROR[generator]
+
+
+def _may_return(scope: Scope) -> bool:
+    ahead = scope.function.reachable(scope.start, with_handlers=True)
+    return not ahead.isdisjoint(scope.function.returns)
 
 
 def is_last(generator: object) -> bool:

@@ -46,6 +46,7 @@ _REFLECTION: Final = frozenset(
 )
 # Code that uses one of these can get at code to which nothing refers.
 _LOADERS: Final = frozenset({"eval", "exec", "import_module", "__import__", "__subclasses__"})
+_GENERATED: Final = frozenset({"__annotate__", "__setattr__", "__delattr__"})
 _COLLECTIONS: Final = (dict, list, tuple)
 _WAIT_CLASSES: Final = (ReceiveSignal, Update)
 
@@ -157,8 +158,7 @@ class _Search:
     def _add_code(self, scope: Scope) -> None:
         """Collect the waits that some code creates, and follow the names that it uses and the functions inside it."""
         names: list[str] = []
-        ahead = scope.function.reachable(scope.start, with_handlers=False)
-        self.has_raise |= not ahead.isdisjoint(scope.function.raises)
+        self.has_raise |= _has_own_raise(scope)
         for each in scope.function.instructions_after(scope.start):
             if type(each.argval) is CodeType:
                 self._add_code(Scope(each.argval, scope.globals, {}, outer=scope))
@@ -208,6 +208,16 @@ class _Search:
             or module.get("raftoral") is raftoral
             or any(module.get(each.__name__) is each for each in _WAIT_CLASSES)
         )
+
+
+def _has_own_raise(scope: Scope) -> bool:
+    """Return whether some code can still raise an error of its own. A bare ``raise`` only passes one on."""
+    function, code = scope.function, scope.code
+    # Python generates functions with a `raise` for annotations, for type aliases, and for frozen dataclasses.
+    if code.co_name in _GENERATED or ".format" in code.co_varnames:
+        return False
+    ahead = function.reachable(scope.start, with_handlers=True)
+    return not ahead.isdisjoint(function.raises - function.bare_raises)
 
 
 def _spelled_lookups(scope: Scope) -> Iterator[str]:

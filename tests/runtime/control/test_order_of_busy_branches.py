@@ -7,6 +7,7 @@ import contextlib
 import enum
 import functools
 import operator
+from dataclasses import dataclass
 
 import pytest
 
@@ -349,24 +350,69 @@ def check(note):
         raise WorkflowFailed("BadNote")
 
 
+def parse(note):
+    try:
+        int(note)
+    except ValueError:
+        raise WorkflowFailed("BadNote") from None
+
+
+@dataclass(frozen=True)
+class Note:
+    text: str
+
+
+READ = []
+
+
 def checked_notes():
     while True:
         check((yield from ReceiveSignal("note")))
 
 
+def parsed_notes():
+    while True:
+        parse((yield from ReceiveSignal("note")))
+
+
+def notes_until_bad():
+    while True:
+        try:
+            int((yield from ReceiveSignal("note")))
+        except ValueError:
+            return
+
+
+def typed_notes():
+    while True:
+        try:
+            READ.append(Note((yield from ReceiveSignal("note"))))
+        except WorkflowFailed:
+            READ.clear()
+            raise
+
+
+LISTENERS = {
+    each.__name__: each for each in (checked_notes, parsed_notes, notes_until_bad, typed_notes)
+}
+
+
 @durable
-def listening():
+def listening(listener: str):
     try:
-        won = yield from Race("race", notes=checked_notes(), busy=remind_then("withdraw"))
+        won = yield from Race("race", notes=LISTENERS[listener](), busy=remind_then("withdraw"))
     except WorkflowFailed:
         return "refused"
     return won.name
 
 
+@pytest.mark.parametrize("listener", LISTENERS)
 @virtual
-async def test_a_listener_that_can_raise_does_not_overtake():
+async def test_a_listener_waits_only_if_an_error_can_end_it(listener):
+    READ.clear()
     async with virtual_node(Registry.of(listening, work)) as node:
-        await started(node, listening)
+        await started(node, listening, listener)
         await node.signal("r", "withdraw")
         await node.signal("r", "note", "bad")
         assert (await node.reaches("r", "completed", 30)).result == "busy"
+        assert bool(READ) == (listener == "typed_notes")
