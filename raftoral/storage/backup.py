@@ -30,11 +30,11 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from typing import Any
 
-FIRST_LINES: Final = (b"raftoral backup 1\n", b"raftoral backup 2\n")
-"""The lines with which a backup may start. Both are read, and the last is written.
+FIRST_LINES: Final = (b"raftoral backup 1\n", b"raftoral backup 2\n", b"raftoral backup 3\n")
+"""The lines with which a backup may start.
 
-The parts are laid out alike in both. The second line exists so that release 1.2 refuses the backups of later releases,
-whose workflow runs it would misread.
+The parts are laid out alike in all. Each later line exists so that an earlier release refuses the backups whose
+workflow runs it would misread: release 1.2 knows only the first line, and release 2.0 the first two.
 """
 
 _PART: Final = Struct(">cI")
@@ -81,9 +81,9 @@ class BackupWriter:
     def __init__(self) -> None:
         self._hash = sha256()
 
-    def head(self, head: Head) -> bytes:
-        """Return the format line and the header."""
-        line = FIRST_LINES[-1]
+    def head(self, head: Head, *, is_upgraded: bool = True) -> bytes:
+        """Return the format line and the header. Unless the cluster ``is_upgraded``, release 2.0 can restore it."""
+        line = FIRST_LINES[-1 if is_upgraded else -2]
         self._hash.update(line)
         return line + self._encode_part(_HEAD, pack_record(astuple(head)))
 

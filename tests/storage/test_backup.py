@@ -35,8 +35,9 @@ def read(data: bytes) -> dict[GroupHeader, list[bytes]]:
 
 
 def test_a_backup_with_the_first_line_of_earlier_formats_is_read() -> None:
-    """This release writes the other line, which release 1.2 refuses."""
-    assert BackupWriter().head(HEAD).startswith(b"raftoral backup 2\n")
+    """Release 1.2 refuses the second line, and release 2.0 the third."""
+    assert BackupWriter().head(HEAD, is_upgraded=False).startswith(b"raftoral backup 2\n")
+    assert BackupWriter().head(HEAD).startswith(b"raftoral backup 3\n")
     with patch("raftoral.storage.backup.FIRST_LINES", [b"raftoral backup 1\n"]):
         writer = BackupWriter()
         data = writer.head(HEAD) + writer.end()
