@@ -97,9 +97,9 @@ def _stored_rows(world: World) -> Iterator[CauseRow]:
     state = world.reader
     for cause, number in [*counters.causes(state)]:
         if cause.kind == HELD:
-            # Suppose that a run has two held steps: `mail` has failed, and `charge` may or may not have been done. The
-            # run may be counted under `mail`, but is listed under `charge`, the step in doubt. So each held run gets a
-            # row of its own.
+            # The counters have a held run under just one of its held steps. Suppose that this is `mail`, which has
+            # failed, while `charge` is *in doubt*: it may or may not have been done. `held_cause` then replaces the
+            # cause with one for `charge`. Runs with the same counter can thus get different causes, so each gets a row.
             for since, run_id in counters.runs_of(state, cause):
                 listed_cause, example = causes.held_cause(state, cause, since, run_id)
                 yield listed_cause, 1, [example]
@@ -118,10 +118,12 @@ def _is_expected(world: World, cause: Cause, first: Run) -> bool:
     that their workflow declares, such as `OutOfStock`. A cause's ``detail`` is the reason of the pause, or the error.
     """
     if cause.kind == runs.PAUSED:
-        # A run that waits for a place is stored as paused. So is one that gave its place up while it was held, and
-        # waits for its parent or schedule to let it continue; its reason is `TURN_REASON`.
+        # Two kinds of pause end without an operator. With `TURN_REASON`, an operator has resolved the run's held step
+        # already, and its parent or schedule has yet to let it continue. With `is_waiting`, the run waits for a place
+        # in a queue.
         return cause.detail == held_runs.TURN_REASON or queued_runs.is_waiting(first)
-    # The start of an `unstarted` run was refused, so its error does not come from the workflow's code.
+    # An `unstarted` run is only the record of a start that was refused. Its workflow's code never ran, so the errors
+    # that the workflow declares do not excuse it.
     if cause.kind == runs.FAILED and not first.unstarted:
         return cause.detail in declared_errors(world.definition_of(first.id))
     return cause.kind == DELAYED
@@ -137,8 +139,11 @@ def _pending_steps(
         each.path: each._asdict() for each in attempt_states(pending, owner.attempted, queue_of)
     }
     times, steps = world.times(run.id), []
+    # `unattended` marks a wait for a signal that no person has to send, and `cancelling` a step for which the run's
+    # cancellation is waiting.
     for path, kind, name, line, position, unattended, cancelling in pending:
-        # `position` is an index in the history, and may lie beyond its last event.
+        # The step has waited since the event at `position` in the history. `times` has the time of each stored event.
+        # If the owner's replay is ahead of those, take the last one.
         since = times[min(position, len(times) - 1)]
         step = StandingView(
             path, kind, name, line, since, unattended=unattended, cancelling=cancelling

@@ -1,11 +1,14 @@
-"""Lists the rows that a restored run and its descendants have in the table of results.
+"""Lists the steps that a run, restored from a backup, has already ended in the application's SQL database.
 
-An order is restored from the backup of 09:00. At 09:30, the original (*lost*) cluster had committed its step `ship`.
-The restored run must not take another path, and commit `refund` too (`raftoral.runtime.transactions.restored_paths`).
-So it first learns which steps have a row: with a result, or with a *bar*, which records a failure.
+A *transactional* activity runs SQL in that database. In the same transaction, it writes a row with its result to the
+*table of results*. A step that fails gets a row with its failure, called a *bar*.
 
-The engine has no connection of its own. It calls a transactional activity as a *probe*, which runs none of the
-activity's SQL, and returns one page of this list in the details of a failure.
+Suppose that an order commits its step `ship` at 09:30. The cluster is then *lost*, and is restored from its backup of
+09:00. The order knows nothing of `ship`, and could take another path, to `refund`: the goods would be both shipped and
+refunded. So it first lists its rows and those of its descendants (`raftoral.runtime.transactions.restored_paths`).
+
+Only activities have a connection to the database. So the node calls a transactional activity as a *probe*, which runs
+none of the activity's SQL, and returns one page of this list in the details of a failure.
 
 Rows are selected by run id, but an id can be used again. A row's key digests the run's *lineage*, which distinguishes
 those runs, and no column has that. So `to_page` computes each key again, and keeps the rows where it matches.
@@ -40,6 +43,8 @@ def table_id(database: Database) -> str:
 
 def select(database: Database, run_id: str, query: ListQuery) -> Sequence[Sequence[Any]]:
     """Return the next rows for `to_page`. Without an index on ``run_id``, this reads the whole table."""
+    # The f-strings fill in only the limit of rows, and turn `{{key}}` into `{key}`. `Database.execute` then replaces
+    # `{key}` and `{results}` with the names of the key column and the table, and binds each `:name` to a value below.
     sql = (
         f"SELECT {{key}}, run_id, generation, step, CASE WHEN result IS NULL THEN 0 ELSE 1 END, failure, failed_in, "
         "created_at FROM {results} WHERE ((run_id IN (:run_id1, :run_id2) AND generation >= :generation) "
@@ -96,17 +101,21 @@ def to_page(
         if key not in (expected, as_mariadb_uuid(expected)):
             continue
         stop = ""
-        # `failed_in` is the generation of the row's run when the step failed, so a lower one means that the run was
-        # retried since. Only the restored run's own generation is known here, and not those of its descendants.
+        # Three generations meet here. The row's `generation` is the one in its key, which a retry normally keeps.
+        # `failed_in` is the one in which the step failed, and `info.generation` is the restored run's present one. So a
+        # lower `failed_in` means that the run was retried since. For a descendant, the present one is not known.
         is_bar = failed_in is not None and not has_result
         if is_bar and row_run == run_id and failed_in < info.generation:
             continue
+        # Read the failure only if it is from the present generation or a later one. A row whose activity has committed
+        # midway, without a result, can have a failure but no `failed_in`. That counts as generation 0.
         if failure is not None and row_run == run_id and (failed_in or 0) >= info.generation:
             # The failure may be encrypted. `results.open` has the node decrypt it, and `wait` awaits that.
             ended, cancelling = unpack_failure(database.wait(results.open(bytes(failure))))
-            # Set `stop` to "Cancelled" or "Terminated" if the step was stopped from outside. `ended` is [name, message,
-            # details], and `STOPS` has the (name, message) of each such failure. A cancelled step may also have raised
-            # an error of its own, and then only `cancelling` shows the cancellation.
+            # Set `stop` to "Cancelled" or "Terminated" if the step was stopped from outside. The restored run does not
+            # know of that stop, and would take the bar for an ordinary failure. So it must not start such a step.
+            # `ended` is [name, message, details], and `STOPS` has the (name, message) of each such failure. A cancelled
+            # step may also have raised an error of its own, and then only `cancelling` shows the cancellation.
             if tuple(ended[:2]) in STOPS:
                 stop = str(ended[0])
             else:

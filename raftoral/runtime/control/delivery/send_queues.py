@@ -36,6 +36,10 @@ Invariants:
 `SendQueues` has one `_SendQueue` for each group that this node leads, which assigns messages to lanes and marks them as
 done. `_Lane._send_batch` is one round of delivery. The second half of `_Lane` builds the commands. Much of it is for
 the children of a *retried* parent: a run that an operator has continued after its end, and that requests them again.
+
+The *policy* of a `Begin` says what to do if the child exists. `JOIN`, the usual one, only awaits it. A retried parent
+sends `RESUME`, which also retries a child that has ended without completing, or `RESUME_ANEW`, which does so with new
+idempotency keys. It has two more, which replace the child, or revive one that the parent's end had stopped.
 """
 
 from __future__ import annotations
@@ -251,8 +255,10 @@ class _SendQueue:
         delay. Any other waits for the lane's next attempt.
         """
         run_id = send_queue.receiver_of(message)
-        # Each id hashes to one of the groups that the cluster was founded with, its *founding group*. Once groups were
-        # added (`has_grown`), it may instead be in any group of its `chain`, which lists them oldest first.
+        # Each id hashes to one of the groups that the cluster was founded with, its *founding group*. Suppose that this
+        # is group 3 for order-7, and that group 15 was added (`has_grown`) and took over such ids. The route's `chain`
+        # is then [3, 15]: the run is in group 3 if it was there already, and otherwise in 15. The message first tries
+        # lane 3. If group 3 refuses it as moved, it comes here again with `left=3`, and goes to lane 15.
         if self.routing.locator.has_grown:
             route = forwarding.route_of(self.routing, number, message)
             to = to or self._next_group(route, left)
@@ -273,6 +279,7 @@ class _SendQueue:
         """Return the first group of a route that may have the run, or whose lane has earlier messages to it."""
         *earlier, last = (group for group in route.chain if group > left)
         for group in earlier:
+            # Even if the id has left this group, the message must not overtake those that still wait in its lane.
             if group in self._lanes and route.run_id in self._lanes[group].routes:
                 return group
             if not forwarding.is_known_to_leave(self.routing, group, self.group, route):
@@ -486,6 +493,8 @@ class _Lane:
                 # message has yet to start it. In that case, this one is sent again later.
                 if first_starts().get(message.run_id, delivery.number) == delivery.number:
                     finished.append(_finish_expired(delivery.number, message))
+            # An *obsolete* message has nothing left to do, so its refusal is not recorded: a command for a run that has
+            # ended or is gone, or a schedule's start for a time that has had its run.
             elif refused_messages.is_obsolete(message, code):
                 finished.append(_finish_refused(delivery.number, message, refusal_of(response)))
             elif code not in refused_messages.RETRYABLE_CODES:
@@ -609,8 +618,9 @@ class _Lane:
                 command = await topic_events.prepare(self._source.asks, self._source.group, message)
                 return Delivered(self._source.group, number, low, command)
             case Say(command=command):
-                # Two kinds of command are rewritten here. A queue admits a run by a `Resume`, which would also lift a
-                # user's pause, so that becomes a `Grant`. And a child's result is decrypted for a parent that is not
+                # Most commands pass unchanged. But a queue admits a run with a `Resume`, since older releases can read
+                # that. It would also lift a user's pause, so `as_grant` turns it into a `Grant`, which does not. And if
+                # the command has a child's encrypted result, `for_parent` decrypts it for a parent that is not
                 # encrypted.
                 command = await self._source.asks.for_parent(queued_runs.as_grant(command))
                 return Delivered(self._source.group, number, low, command)
@@ -703,7 +713,9 @@ class _Lane:
         state = routing.state(self._source.group)
         # The lineage tells the new run from other runs that have had its id.
         inherited = lineage.of_start(state, start)
-        # A child must not use the idempotency keys whose work its parent's family has compensated.
+        # Suppose that an earlier run has charged under the idempotency key order-7, and refunded that. The provider
+        # would ignore a new charge with that key, so the parent uses a renewed key. Its child inherits those renewals.
+        # A parent without a step's `path` is a schedule, which has none.
         if (parent := children.parent_of(begin.parent)) and parent.path:
             start = replace(start, renewed_keys=renewed_keys.of_run(state, parent.id))
         # Any policy but `JOIN` comes from a retried parent. The child's group needs the time of that retry. A child
@@ -715,8 +727,9 @@ class _Lane:
                 first_generation=earlier_children.first_generation(state, begin),
                 retried_at=earlier_children.retry_time(state, begin),
             )
-        # An *heir* is a group that was added after the cluster's founding. A parent there cannot be that of a child
-        # which an old release has started without a lineage.
+        # An *heir* is a group that was added after the founding; `counts[0]` is the number of founding groups. The
+        # receiver may find a child with this id that an old release has started without a lineage, and must decide
+        # whether it is this parent's. If the parent is in an heir, it is not: that group is newer than such a child.
         if routing.locator.has_grown and self._source.group > routing.locator.counts[0]:
             start = replace(start, from_heir=True)
         # These two help the receiver to tell a repeated request from another call: a digest of the input as the parent
@@ -728,8 +741,9 @@ class _Lane:
         )
         # The parent of a scheduled run is its schedule, which has no step's path.
         is_scheduled = parent is not None and not parent.path
-        # After a restore, a cluster is closed until an operator reopens it. Its schedules then start runs only for a
-        # trigger, a backfill or a time from before the restore, which the original cluster may have run too.
+        # `restored` marks a run that may repeat work which the original cluster did after the backup from which this
+        # one was restored. A `Begin` may have that mark already. A schedule's run also gets it until an operator has
+        # reopened the restored cluster (`may_repeat_lost`), since the original may have started the same run.
         restored = begin.restored or (is_scheduled and self._source.starts.may_repeat_lost)
         if restored or inherited or must_exist:
             start = replace(start, restored=restored, lineage=inherited, must_exist=must_exist)

@@ -1,12 +1,18 @@
 """Keeps a backlog of steps out of memory while their activity's threads or processes are busy.
 
-A million slow tasks arrive, and a few dozen threads run them. If all became attempts, all their runs would have to stay
-in memory. So once a pool is *crowded*, with `WAITING_MAX` attempts that wait, further steps first wait in a *line* for
-a *slot permit* (`raftoral.runtime.execution.slot_permits`). Their runs can be dropped from memory meanwhile, and still
-react to messages and timers.
+A million slow steps arrive, and a *pool* of a few dozen threads runs them. If all were handed to the pool at once, all
+their runs would have to stay in memory. So once `WAITING_MAX` attempts wait in a pool, it is *crowded*, and further
+steps wait in a *line* in front of it. Their runs can be dropped from memory meanwhile, and still react to messages and
+timers. A step then passes these stages:
 
-A *slot* is the right to wait in the pool itself, and is free again when the attempt starts. So it never limits how many
-attempts run. Each Raft group of the node has its own slots. A group without a leader starts no attempts, and would keep
+1. If the application has put it in a *queue* with limits, such as ten calls at a time, it waits for that queue.
+2. It waits in the line for one of a few *slots*. A slot is the right to wait in the pool itself.
+3. It waits in the pool. When its attempt starts, the slot is free again, so slots never limit how many attempts run.
+
+A `PoolPermit`, or *slot permit*, takes one step through these stages. Its base class, and that of `PoolLine`, are in
+`raftoral.runtime.execution.slot_permits`.
+
+Each Raft group of the node has its own lines and slots. A group without a leader starts no attempts, and would keep
 shared slots from the others.
 """
 
@@ -58,6 +64,7 @@ class PoolLine(Line):
 
     def __init__(self, count_pooled: Callable[[], int]) -> None:
         """``count_pooled`` returns how many attempts wait in the pool."""
+        # This becomes the line's `on_change`, which is called when a step enters or a slot is freed.
         super().__init__(self._grant_soon)
         self.unstarted: set[SlotPermit] = set()
         """The permits that occupy a slot."""
@@ -84,6 +91,7 @@ class PoolLine(Line):
                 return
             slot_permit = self.take_oldest()
             self.unstarted.add(slot_permit)
+            # The permit's `on_change`, unlike the line's, tells the step's run that it may start.
             slot_permit.on_change(slot_permit, True)
         self._grant_soon()
 
@@ -105,9 +113,9 @@ class PoolPermit(SlotPermit):
         *,
         is_in_process: bool,
     ) -> None:
-        # The 0 is the time by which the line is ordered. It is the same for all, so the line is first come, first
-        # served. If the age of the step counted, retries would starve every newer step. And the old steps of a queue
-        # would pass an urgent one that the queue has admitted first.
+        # A `Line` sorts by this time, and then by arrival. With 0 for all, it is first come, first served. If the time
+        # of the step's request were used, an old step that keeps failing would go to the front with each retry. And an
+        # old step would pass an urgent new one that their queue had admitted first.
         super().__init__(line, 0, on_change)
         self._is_in_process = is_in_process
 
@@ -122,9 +130,12 @@ class PoolPermit(SlotPermit):
         A step in a queue with limits gets here once it has that queue's ``permit``. If the pool is not crowded by then,
         the step may start at once, and occupies no slot.
         """
+        # A step without a queue has only just been told by `must_wait` that it needs the line.
         if self.permit is None or self.backlog.is_needed():
             super().enter()
             return
+        # Skip the line: move the step from those that wait for their queue straight to those that are granted, and tell
+        # its run. It is not added to `unstarted`, so it takes no slot.
         del self.backlog.queued[self]
         self.backlog.granted += 1
         self.is_granted = True
@@ -144,4 +155,5 @@ class PoolPermit(SlotPermit):
     def vacate(self) -> None:
         """Free the slot, and let the line grant it to the next step."""
         self.backlog.unstarted.discard(self)
+        # The line's `on_change` is `PoolLine._grant_soon`.
         self.backlog.on_change()
