@@ -6,8 +6,12 @@ same, but its live runs may now replay differently. So the hash of its version m
 
 The source rarely shows the class of a method's receiver, so this is an approximation. It collects the classes
 that reachable code names or annotates (with their bases and field types), and the attribute names that reachable
-code uses. A member is reachable if both its class and its name are; special methods always are. This repeats
-until a fixed point. The result depends only on the source, and produces no diagnostics.
+code uses. A member is reachable if both its class and its name are. A special method such as ``__eq__`` needs only its
+class, since Python calls it implicitly. This repeats until a fixed point. The result depends only on the source, and
+produces no diagnostics.
+
+An *activity* is a function that a workflow calls as a step. A replay uses its recorded result instead of running it, so
+its code is not followed, but the class of its result is. The same holds for a child workflow.
 
 The code found is hashed to detect changes to a deployed workflow. A *piece* is one hashed unit: a function, class
 or module variable. A *table* is a module variable that other statements fill, such as a dict of handlers.
@@ -107,6 +111,8 @@ class Reach:
                 self._read(self._pending.popleft())
             else:
                 self._read_class(self._classes.popleft())
+        # The code just read may use new attribute names. Include the members of classes and of open modules that have
+        # those names, and the statements that fill a table which has become reachable.
         for name in [*filter(self._is_used, self._deferred)]:
             for owner, definer, part in self._deferred.pop(name):
                 self._include_member(name, owner, definer, part)
@@ -160,6 +166,7 @@ class Reach:
                         self._member(part, piece)
 
     def _function(self, function: Function) -> None:
+        """Follow a function's references, once. For a method, its class becomes reachable too."""
         if not self._first_visit(function):
             return
         # This lists the names, attribute names and strings that the function uses.
@@ -171,12 +178,14 @@ class Reach:
         self._follow(references.in_code(self._project, module, node))
 
     def _follow(self, found: references.References) -> None:
+        """Record the attribute names and strings in ``found``, and follow each of its references."""
         self._attributes |= found.attributes
         self._strings |= found.strings
         for use in found.uses:
             match use:
                 case references.Mention():
                     self._reference(use.target, instantiated=use.instantiated)
+                # Its code is followed, but it does not become a piece of its own.
                 case references.Inner():
                     self._function(use.function)
                 # An activity or a child runs elsewhere, but its result comes back into the workflow.
@@ -227,6 +236,7 @@ class Reach:
     # -------------------------------------------------------------- types
     def _result(self, step: Target | None) -> None:
         """Record the classes that an activity or another workflow returns. Its code is not included."""
+        # For `charge = activity("charge")(function)`, the return annotation is that of `function`.
         if isinstance(step, Variable) and (role := assigned_as(step, self._top)):
             _, function = role
             step = self._top.top(step.module, function)
@@ -266,6 +276,7 @@ class Reach:
         while pending:
             if (cls := pending.pop(0)) not in lineage:
                 lineage.append(cls)
+                # A generic base such as `Box[int]` stands for `Box`.
                 bases = [b.value if isinstance(b, ast.Subscript) else b for b in cls.node.bases]
                 targets = [self._top.top(cls.module, base) for base in bases]
                 pending[:0] = [base for base in targets if isinstance(base, Class)]
@@ -273,6 +284,7 @@ class Reach:
 
     def _members(self, owner: Class) -> None:
         """Include a class's special methods. Its other members are deferred until their names are used."""
+        # The names that an earlier class in the lineage defines, and so hides in the later ones.
         overridden: set[str] = set()
         for definer in self._lineage(owner):
             members = [
@@ -315,6 +327,8 @@ class Reach:
 
     def _is_plain(self, owner: Class) -> bool:
         """Return whether the class has no decorator or library base that could turn annotations into fields."""
+        # `dotted_name` is "" for anything but a builtin or a library's name. That includes a base in the project, which
+        # is checked in its own turn as part of the lineage.
         return not any(
             each.node.decorator_list
             or any(
@@ -341,6 +355,7 @@ class Reach:
                 self._function(method)  # The class's piece already contains its source.
             else:
                 self._add(method)
+        # A class attribute such as `RATE = 3` is no piece, so it is hashed as a line.
         elif not self._is_data(part, owner):
             self._add_line(owner, name, _line(self._project, part))
             self._in_class(part, owner)
@@ -349,6 +364,7 @@ class Reach:
         """Return whether an assignment declares a field or configures a model, such as ``n = attr.ib()``."""
         match part:
             case ast.Assign(value=ast.Call(func)) if not self._is_plain(owner):
+                # In such a class, any call of a library's function is taken for a declaration.
                 return isinstance(self._top.top(owner.module, func), External)
             case _:
                 return False
@@ -357,6 +373,7 @@ class Reach:
         self._follow(references.in_class(self._project, owner.module, part))
 
     def _add_line(self, owner: Class, name: str, line: str) -> None:
+        """Add ``line`` to the text that is hashed for the member ``name`` of ``owner``."""
         qualname = f"{owner.node.name}.{name}"
         self.lines[f"{owner.module.name}.{qualname}", f"{qualname} {line}"] = None
 
@@ -420,6 +437,7 @@ def _modified_by(project: Project, module: Module, node: ast.expr) -> list[Piece
 
 @per_project
 def _functions(_project: Project, module: Module) -> dict[ast.stmt, Function]:
+    """Return a module's functions and methods by their syntax nodes. `per_project` caches the result."""
     return {each.node: each for each in module.functions}
 
 

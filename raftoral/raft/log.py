@@ -16,6 +16,11 @@ An entry passes these indexes in turn, although it may be committed before it is
     applying    it is in a `Ready`, for the host to apply
     applied     the state machine has applied it
 
+The entries that are *in flight* are those between ``applied`` and ``applying``. Their size is counted only with
+``stored_only``, the mode for a host that takes the next `Ready` before it has finished the previous one.
+
+*Compacted* entries are those that were deleted from the start of the log, because a snapshot covers them.
+
 Invariant: a committed entry is never replaced.
 
 Source: Raft paper, sections 5.3 and 5.4; thesis section 10.2.1.
@@ -243,6 +248,7 @@ class RaftLog:
 
     def unstable(self) -> tuple[Entry, ...]:
         """Return the entries that are neither stored nor being written."""
+        # `_entries[0]` has the index `_entries_first`, so this starts at the entry after `offered`.
         return tuple(self._entries[self.offered + 1 - self._entries_first :])
 
     def appliable(self, bytes_max: int) -> Index:
@@ -253,6 +259,7 @@ class RaftLog:
         """
         if self.pending_snapshot is not None or self._apply_paused:
             return self.applying
+        # The entries in flight have used up the limit.
         if 0 < bytes_max <= self.applying_bytes:
             return self.applying
         return max(self._apply_limit(), self.applying)
@@ -266,6 +273,7 @@ class RaftLog:
         if self.committed == self.applying:
             return ()
         high = Index(self.appliable(bytes_max) + 1)
+        # The entries in flight count against the limit.
         return self.slice(Index(self.applying + 1), high, bytes_max - self.applying_bytes)
 
     def has_unapplied_conf_change(self) -> bool:
@@ -332,6 +340,7 @@ class RaftLog:
         index = snapshot.meta.index
         self.pending_snapshot, self.snapshot_offered = snapshot, False
         self._entries, self._entries_bytes, self._entries_first = [], 0, Index(index + 1)
+        # `applied` and `applying` follow only in `snapshot_installed`.
         self.committed = self.last = self.stable = self.offered = index
 
     @property
@@ -356,6 +365,8 @@ class RaftLog:
 
     def stored_to(self, index: Index, term: Term) -> None:
         """Mark the entries up to ``index`` as stable, unless they have been replaced since."""
+        # While the host was storing, a new leader may have replaced the entry at `index`. Its term then differs, and
+        # the replacement is not stored yet.
         if index > self.stable and self.matches(index, term):
             self.stable = index
             self.offered = max(self.offered, index)
@@ -363,6 +374,7 @@ class RaftLog:
     def snapshot_installed(self, index: Index) -> None:
         """Record that the snapshot at ``index`` is on disk and in the state machine."""
         pending = self.pending_snapshot
+        # A newer snapshot may have arrived during the installation. That one stays pending.
         if pending is not None and pending.meta.index == index:
             self.pending_snapshot, self.snapshot_offered = None, False
         self.applied = max(self.applied, index)
@@ -414,6 +426,8 @@ class RaftLog:
         """Discard the entries from ``index`` onwards."""
         if index <= self.committed:
             raise CorruptionError(f"the leader tried to replace entry {index}, which is committed")
+        # The cut is before the entries in memory, so all of them go. The stored entries from `index` on are ignored
+        # from here on, and are overwritten when the host stores their replacements.
         if index < self._entries_first:
             self._entries, self._entries_bytes, self._entries_first = [], 0, index
         else:
