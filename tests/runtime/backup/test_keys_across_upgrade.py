@@ -49,6 +49,10 @@ def test_a_step_whose_key_may_differ_waits_for_a_person(
         backup = b"".join(node.backup())
     assert backup.startswith(b"raftoral backup " + line)
     (tmp_path / "backup").write_bytes(backup)
+    # The restored cluster is lost too, and its own backup has the newest format.
+    restore_open(tmp_path / "backup", tmp_path / "first")
+    with BlockingNode(Registry.of(order, pay, charge), data=tmp_path / "first", **options) as node:
+        (tmp_path / "backup").write_bytes(b"".join(node.backup()))
     restore_open(tmp_path / "backup", tmp_path / "new")
     with BlockingNode(Registry.of(order, pay, charge), data=tmp_path / "new", **options) as node:
         node.signal(run_id, "go")
