@@ -212,6 +212,22 @@ class Function:
             self._reachable[start, with_handlers] = self._walk(start, with_handlers, stops=())
         return self._reachable[start, with_handlers]
 
+    def may_return_after_error(self, start: int) -> bool:
+        """Return whether an `except` that can come after ``start`` leads to a return.
+
+        ``except Cancelled`` does not count: it runs only when the branch has lost.
+        """
+        for n in self.reachable(start, with_handlers=True):
+            opname = self._all[n].opname
+            is_bare = opname == "POP_TOP" and n - 1 in self.catches
+            is_named = opname == "CHECK_EXC_MATCH" and self._all[n - 1].argval != "Cancelled"
+            # A match is followed by the jump to the next clause, and then by the clause's own body.
+            if is_bare or is_named:
+                body = self.reachable(n if is_bare else n + 2, with_handlers=False)
+                if not body.isdisjoint(self.returns):
+                    return True
+        return False
+
     def instructions_after(self, start: int) -> list[dis.Instruction]:
         """Return the `reachable` instructions themselves, with those of exception handlers."""
         return [self._all[n] for n in self.reachable(start, with_handlers=True)]

@@ -88,13 +88,9 @@ def may_end_by_error(generator: object) -> bool:
     if type(generator) is not GeneratorType or isinstance(scopes := _scopes(generator), Declared):
         return False
     if generator not in _MAY_END_BY_ERROR:
-        _MAY_END_BY_ERROR[generator] = all(map(_may_return, scopes)) or can_reach_raise(scopes)
+        may_return = any(each.function.may_return_after_error(each.start) for each in scopes)
+        _MAY_END_BY_ERROR[generator] = may_return or can_reach_raise(scopes)
     return _MAY_END_BY_ERROR[generator]
-
-
-def _may_return(scope: Scope) -> bool:
-    ahead = scope.function.reachable(scope.start, with_handlers=True)
-    return not ahead.isdisjoint(scope.function.returns)
 
 
 def is_last(generator: object) -> bool:

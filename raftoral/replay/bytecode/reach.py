@@ -46,7 +46,6 @@ _REFLECTION: Final = frozenset(
 )
 # Code that uses one of these can get at code to which nothing refers.
 _LOADERS: Final = frozenset({"eval", "exec", "import_module", "__import__", "__subclasses__"})
-_GENERATED: Final = frozenset({"__annotate__", "__setattr__", "__delattr__"})
 _COLLECTIONS: Final = (dict, list, tuple)
 _WAIT_CLASSES: Final = (ReceiveSignal, Update)
 
@@ -214,7 +213,8 @@ def _has_own_raise(scope: Scope) -> bool:
     """Return whether some code can still raise an error of its own. A bare ``raise`` only passes one on."""
     function, code = scope.function, scope.code
     # Python generates functions with a `raise` for annotations, for type aliases, and for frozen dataclasses.
-    if code.co_name in _GENERATED or ".format" in code.co_varnames:
+    is_for_types = code.co_name == "__annotate__" or ".format" in code.co_varnames
+    if is_for_types or (code.co_filename == "<string>" and code.co_name.endswith("attr__")):
         return False
     ahead = function.reachable(scope.start, with_handlers=True)
     return not ahead.isdisjoint(function.raises - function.bare_raises)

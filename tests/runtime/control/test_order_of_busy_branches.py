@@ -7,11 +7,13 @@ import contextlib
 import enum
 import functools
 import operator
+from contextlib import nullcontext
 from dataclasses import dataclass
 
 import pytest
 
 from raftoral import (
+    Cancelled,
     Compute,
     Parallel,
     Race,
@@ -384,12 +386,15 @@ def notes_until_bad():
 
 
 def typed_notes():
-    while True:
-        try:
-            READ.append(Note((yield from ReceiveSignal("note"))))
-        except WorkflowFailed:
-            READ.clear()
-            raise
+    try:
+        with nullcontext():
+            while True:
+                READ.append(Note((yield from ReceiveSignal("note"))))
+    except Cancelled:
+        return
+    except WorkflowFailed:
+        READ.clear()
+        raise
 
 
 LISTENERS = {
