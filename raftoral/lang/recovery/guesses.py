@@ -15,6 +15,10 @@ tokens that the parser allows at a position: keywords and symbols by their text,
 tells where the position is. If it has "let", a statement may start there; if it has "workflow", a definition.
 
 No repair adds a line. `CLOSE` is a character that stands for an inserted ``}`` that belongs on a line of its own.
+
+Three imported lists group the keywords: `ITEMS` start a top-level definition (`workflow`, `record`), `STATEMENTS` start
+a statement (`let`, `if`), and `CLAUSES` start an option within one (`timeout`, `retry`). A keyword that is not in
+`RESERVED` may also name a value. `line_at` returns the start and end of a line's code, without surrounding whitespace.
 """
 
 from __future__ import annotations
@@ -37,6 +41,7 @@ if TYPE_CHECKING:
 
 PLACEHOLDER: Final = "_0_"
 """Marks a placeholder token in a repair, for a value that the author must supply."""
+# A placeholder for each kind of token. "UNAME" is a capitalized name.
 _PLACEHOLDERS: Final = {
     "NAME": PLACEHOLDER,
     "UNAME": f"A{PLACEHOLDER}",
@@ -161,6 +166,7 @@ class UnexpectedToken:
         # The offsets of the brackets that are still open.
         self._open: list[int] = []
         for token in tokens:
+            # These are the grammar's names for `(`, `[` and `{`.
             if token.kind in ("LPAR", "LSQB", "LBRACE"):
                 self._open.append(token.start)
             elif token.kind in ("RPAR", "RSQB", "RBRACE"):
@@ -170,6 +176,7 @@ class UnexpectedToken:
         return line_at(self.masked, offset)[0] - self.masked.rfind("\n", 0, offset) - 1
 
     def _starts_line(self, offset: int) -> bool:
+        """Return whether ``offset`` is at the first token of its line, or at the end of the file."""
         return offset >= len(self.masked) or line_at(self.masked, offset)[0] == offset
 
     def _end_of_indented_block(self, offset: int) -> int:
@@ -194,6 +201,7 @@ class UnexpectedToken:
                 is_confident=True,
             )
         is_first_token = len(self._tokens) == 1
+        # The file starts with `---`, `key:`, `{` or `<`. The repair blanks out all of it.
         if is_first_token and re.match(r"---|[\w-]+:|[{<]", self.masked[self.at :]):
             help_ = "a file starts like `workflow order version 1 (id: string) { ... }`"
             yield Guess(
@@ -223,6 +231,7 @@ class UnexpectedToken:
 
     def _listed_habits(self, line: int) -> Iterator[Guess]:
         """Yield a guess for each pattern of the table `SYNTAX` that matches in a line and may explain the error."""
+        # In a match, `new` is the rewritten text, or None if the pattern has only a message.
         matches = find_habits(SYNTAX, self._text, self.masked, line)
         for start, end, message, new, help_, safe in matches:
             old = self._text[start:end]
@@ -257,6 +266,7 @@ class UnexpectedToken:
         if not _BLOCK_HEADER.match(code) or opener is None:
             return
         start, end = line + opener.start(), line + opener.end()
+        # `start` and `end` enclose the opener. `last` is where the body ends, and so where the `}` belongs.
         last = self._end_of_indented_block(line)
         if end < last == line + len(code):  # The body is on the same line: `if x: return 1`.
             edits = _edit(start, end, " {") + _edit(last, last, " }")
@@ -383,6 +393,7 @@ class UnexpectedToken:
                 )
         yield from self._braces()
         yield from self._unclosed()
+        # Look for a name, type or value that was left out.
         for span, word, previous, accepted in self._recent[:3]:
             # The parser may have taken what follows a gap for the missing value: the first word of the next line, a
             # clause such as `timeout`, or the `{` of a block. So the gap may be before the bad token.
@@ -395,6 +406,7 @@ class UnexpectedToken:
             yield from self._guess_replacements(span, word, accepted)
 
     def _unterminated_string(self) -> Iterator[Guess]:
+        """Yield repairs that add a closing quote, if the line of the error has an odd number of quotes."""
         start, end = line_at(self.masked, self.at)
         line = self._text[start:end]
         has_odd_quotes = line.replace(r"\"", "").count('"') % 2
@@ -586,6 +598,7 @@ class UnexpectedToken:
             _edit(span.start, span.end + blank, " " if joins_words else ""),
             _expected(accepted),
             is_complete=not is_value,
+            # Deleting a name or a literal that the parser has already accepted is only a last resort.
             is_unlikely=is_value and word not in keywords() and span != self._span,
         )
         for new in (choices := _choices(accepted)):
