@@ -9,6 +9,11 @@ A pattern is searched for in one line, without its indentation and comment, and 
 ``_``. So ``"_*"`` matches any string. Patterns may be broad, because a rewrite is suggested only if it improves the
 source. ``…`` in a rewrite is a placeholder for a value that the author must supply.
 
+The callers test the rewrites, so several entries may have the same pattern: ``x = f(1)`` matches both the entry for an
+activity and that for a workflow. `.rwf` is Raftoral's language for workflows. In it, `compute` calls an activity,
+`call` runs a child workflow, `await` waits for a signal, and `give` ends a parallel branch. A file may also have tests,
+with `given`, `mock`, `at` and `expect`.
+
 `find_habits` does the search. After it come helpers and shared fragments of patterns, and then the two tables. Read an
 entry by its message and rewrite. A comment shows the mistaken source where the pattern is hard to read.
 """
@@ -157,7 +162,8 @@ _PATH: Final = r"(?<![\w.])([A-Za-z_][\w.]*)"
 _ARGS: Final = r"((?:[^()]|\((?:[^()]|\([^()]*\))*+\))*+)"
 # The start of an assignment, such as `let x = ` or `x := `. The group is the name.
 _BIND: Final = _START + r"(?:(?:let|var|const) +)?(\w+) *:?= *"
-# The position at which a value starts, and below that at which it ends.
+# The position at which a value starts: after `= `, `return `, `log `, `give `, `: ` or `(`, but not after a comparison
+# such as `== `. Below that is the position at which it ends.
 _VALUE: Final = r"(?:(?<== )|(?<=return )|(?<=log )|(?<=give )|(?<=: )|(?<=\())(?<![=!<>]= )"
 _VALUE_END: Final = r"(?= *(?:[,)}]|$))"
 # A type, such as `list<int>`.
@@ -184,23 +190,27 @@ _CHOICE: Final = "a conditional expression is written `if c then a else b`"
 _BRANCHES: Final = "`parallel { branch a { ... } branch b { ... } }`"
 
 SYNTAX: Final = (
+    # catch Declined if retries < 3 {
     Habit(
         r"\bcatch\b[\w., ]*? +(?:if|when|where) +([^{]+?) *\{",
         "a `catch` has no condition",
         help=r"name the error `as e`, and start the block with `require \1 else e`",
         safe=True,
     ),
+    # items?[0] or items?.[0]
     Habit(
         r"([\w.]+)\?\.?\[([^][]*)\]",
         "there is no `?[`",
         help=r"write `first(\1 ?? [])` for a list's first item, or `(\1 ?? {})[key]` for a map; json needs no `?`",
         safe=True,
     ),
+    # workflow order(Id: string)
     _advice(
         r"^(?:workflow|activity|fn|signal|update) .*[(,] *([A-Z]\w*) *:",
         "a parameter starts with a lowercase letter",
         r"only a field of a record or an error may be named `\1`",
     ),
+    # expect failure == none
     Habit(
         r"\bexpect +(failure +(?:is|[=!]=) .*?) *(?=\}?$)",
         "`expect failure` takes the name of an error; a comparison with `failure` needs parentheses",
@@ -221,12 +231,14 @@ SYNTAX: Final = (
         "the name of a field cannot be quoted",
         help='declare the value as `json`, and read such a field as `value["detail-type"]`',
     ),
+    # at 1h callback approval[2] returns true
     Habit(
         r"\bat .* callback [\w.]+\[.*",
         "a test cannot choose the branch of a callback",
         help="`callback NAME returns ...` completes the latest open one with that name; repeat it for the others",
         safe=True,
     ),
+    # A test's `at 1h resolve ...`, in any form but the three that the message lists
     Habit(
         r'\bat \S+ +resolve (?!"_*" +(?:again *\}?$|fails *\}?$|returns .)).*',
         'a verdict is `resolve "PATH" again`, `resolve "PATH" returns VALUE` or `resolve "PATH" fails`',
@@ -239,6 +251,7 @@ SYNTAX: Final = (
         "a map never changes; `without` returns a copy that lacks a key",
         r"\1 = without(\1, \2)",
     ),
+    # As in `{k: v for k, v in m}`
     _advice(
         r'\{ *(?:[\w.]+|"_*") *:[^{}]* for [\w, ]+ in [^{}]*\}',
         "there are no map comprehensions",
@@ -272,6 +285,7 @@ SYNTAX: Final = (
         "a duration must use whole numbers",
         "combine two units: `1h30m`",
     ),
+    # 9.99 EUR or 9.99eur. In `1 AND`, the three capitals are no currency.
     Habit(
         r"\b(\d[\d.]*) *([A-Z]{3}|eur|usd|gbp)\b(?<!AND)",
         "an amount ends in an uppercase currency code, without a space: `9.99EUR`",
@@ -282,6 +296,7 @@ SYNTAX: Final = (
         "an amount ends in a currency code, not a symbol",
         lambda sign, number, number2, sign2: number + number2 + _CURRENCIES[sign or sign2],
     ),
+    # v2, version "2" or version 2.0
     Habit(
         r'(?<= )(?:version +["v]?|v)(\d+)[\d."]*',
         "a version is written as `version` and a whole number",
@@ -375,6 +390,7 @@ SYNTAX: Final = (
         "the default case is written `case _`",
         "case _",
     ),
+    # Paid => return 1
     Habit(
         r"^(?:case +)?(\S+) *[=-]> *([^{ ].*?),?$",
         "a case needs the keyword `case` and a block",
@@ -415,9 +431,11 @@ SYNTAX: Final = (
     _operator(r"\|\|", "or"),
     _operator("===", "=="),
     _operator("!==|<>", "!="),
+    # SQL's "a" || b
     Habit(r"\|\|", "concatenate strings and lists with `+`", "+"),
     # `||` may also mean a default. So may Kotlin's `?:`.
     Habit(r"\|\||\?:", "use `??` for a default value", "??"),
+    # if a => b, or if a =< b
     Habit(
         r"(\b(?:if|while|require|expect) [^{(]*)=([<>])",
         r"this comparison is written `\2=`",
@@ -433,6 +451,7 @@ SYNTAX: Final = (
         "there is no `like`, and there are no regular expressions",
         r'`starts_with(\1, "a")`, or `"a" in \1`',
     ),
+    # [...items, x] or [*items, x]
     Habit(r"\[(?:\.\.\.|\*)([\w.]+), *([^][]*)\]", "concatenate lists with `+`", r"\1 + [\2]"),
     Habit(r"(?<=\{)\*\*", "the spread operator is `...`", "..."),
     Habit(
@@ -457,6 +476,7 @@ SYNTAX: Final = (
         "values are immutable; assign a copy with the new field",
         r"\1 = {...\1, \2: \3}",
     ),
+    # m["k"] = v or m[k] = v. The next entry gives only advice, and matches any other index too.
     Habit(
         _START + r'(\w+)\[(?:("_*")|([^"{}\]]+))\] *=(?!=) *(.+?)' + _END,
         "values are immutable; assign a copy",
@@ -533,6 +553,7 @@ SYNTAX: Final = (
     Habit(r"(?i:decimal|numeric)\([\d, ]+\)", "`decimal` takes no precision or scale", "decimal"),
     Habit(r" +(?i:not null|required)\b", "a field is required unless its type ends in `?`", ""),
     Habit(r"(?<=: )[*?]" + _TYPE, _OPTIONAL, r"\1?"),
+    # f(int amount)
     Habit(
         r"\b(int|string|bool|decimal|[A-Z]\w*) +([a-z]\w*)(?=[,)]|$)",
         "the name comes first, then `:` and the type",
@@ -565,6 +586,7 @@ SYNTAX: Final = (
         "the cases of an enum go in braces",
         lambda name, cases: f"enum {name} {{ {cases.replace(' |', '')} }}",
     ),
+    # Order { id: 1 }
     Habit(r"\b([A-Z]\w*) ?\{ *(\w+:.*?) *\}", "construct a record with parentheses", r"\1(\2)"),
     Habit(
         r"^(record|enum|error) +([a-z]\w*)",
@@ -710,6 +732,7 @@ SYNTAX: Final = (
         "a message to a run starts with `send`",
         "send ",
     ),
+    # `answer request 5`, where the code responds to an update
     Habit(
         _START + r"(answer +\w+) +(?:= *)?(?!with\b|fails\b)(?=\S)",
         "the response follows `with`",
@@ -747,6 +770,7 @@ SYNTAX: Final = (
         _COMPUTE,
         "compute ",
     ),
+    # assert ok, "why", or a `require` without `else`
     Habit(
         _START + r"(?:assert|ensure|check|require) +(?!.* else\b)(.+?)(?:, *(\"_*\"))?" + _END,
         "`require` needs `else` and the error to fail with",
@@ -889,6 +913,7 @@ MEANING: Final = (
     _word("False|FALSE", "false", safe=True),
     *(_word(f"(?i:{foreign})(?![(:])", native) for native, foreign in _TYPES.items()),
     *(_word(rf"(?:{foreign})(?=\()", native) for native, foreign in _FUNCTIONS.items()),
+    # As in `items.length` or `name.toUpperCase()`
     *(
         Habit(
             _PATH + rf"\.(?:{foreign}|{native})\b(?:\(\))?(?!\()",
@@ -915,6 +940,7 @@ MEANING: Final = (
     Habit(
         r"\.(?:items|entries)\(\)", "a loop with two variables iterates over keys and values", ""
     ),
+    # SQL's coalesce(a, b) as a whole value, and below inside an expression, where the rewrite needs parentheses
     Habit(
         _VALUE + r"(?i:coalesce|ifnull)\(([^,]+), *" + _ARGS + r"\)" + _VALUE_END,
         "use `??` for a default value",
@@ -1021,7 +1047,9 @@ MEANING: Final = (
         "a condition must be a bool; there is no truthiness",
         lambda word, no, value: f"{word} {value} is {'' if no else 'not '}none",
     ),
+    # As in `"total: " + n`
     Habit(r'(?<=" \+ )([\w.]+)', "values are not converted to strings implicitly", r"text(\1)"),
+    # "{{ x }}" or "${{ x }}". The pattern matches any string, and the rewrite leaves other strings unchanged.
     Habit(
         r'(")(_+)"',
         "string interpolation uses one pair of braces",
@@ -1029,6 +1057,7 @@ MEANING: Final = (
     ),
     Habit(r"(?<= )//+ ?(.*)", _COMMENT, r"# \1"),
     Habit(r" *-> *(?:void|None|none|unit)\b", "omit `->` if there is no result", ""),
+    # fail Error("why")
     Habit(
         r"\b(?:Error|Exception|ValueError)\((\"_*\")\)", "a run can fail with a plain string", r"\1"
     ),
