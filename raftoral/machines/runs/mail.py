@@ -5,8 +5,8 @@ only the code decides when it is read. So it waits in the mailbox of its name, a
 When the code waits for that name, the run's *owner*, the node that executes it, proposes `SignalReceived`, which
 removes the signal. The sender may also time out and send it again, even after that.
 
-So a signal has three keys below its run's prefix. Those of an update start with ``u/``, ``j/`` and ``f/u/``. A variable
-named ``seen`` holds a `_MessageRecord`.
+So a signal has three keys below its run's prefix. Those of an update start with ``u/``, ``j/`` and ``f/u/``. The name
+``seen`` refers to the record of an id, a `_MessageRecord`.
 
     m/    by name and number    the id and the payload, until the run receives the signal
     i/    by id                 a `_MessageRecord`, which stays, and so identifies a duplicate
@@ -26,7 +26,11 @@ The file has four parts: delivering a message to a mailbox, receiving it from th
 to its messages, and reading mailboxes for callers.
 
 A *retry* continues an ended run from an earlier point, in a new history. ``run.generation`` numbers those histories. A
-`restartable` run has had a message *with start*, which starts the run again if it has completed.
+`restartable` run has had a message *with start*, which starts the run again if it has completed. A *live* run has
+not ended.
+
+The mailboxes of signals also hold the *events* of topics, which a run gets by subscribing to a key. A *hub* is the
+built-in run that keeps and forwards the events for one key.
 
 The cluster's *format* is the version of what its nodes may write. A log entry of an older format must have the effect
 that it had then, so the code asks whether the entry ``supports`` a feature. Before format 4, commands do not set the
@@ -88,6 +92,7 @@ if TYPE_CHECKING:
     from raftoral.values import Value
 
 MAILBOX_MAX: Final = 1_000
+"""How many unread messages one mailbox takes. A delivery that is not ``bounded`` may exceed that."""
 LARGE_UNREAD_BYTES_MAX: Final = 32 * 1024 * 1024
 """How many bytes the large messages, those above `VALUE_BYTES_MAX`, may take in all mailboxes of a run together."""
 REASON_LENGTH_MAX: Final = 500
@@ -112,7 +117,7 @@ class _MessageRecord(NamedTuple):
     name: str
     number: int
     ok: bool | None = None
-    """Whether the handler accepted the update; None until it has responded."""
+    """True if the update has a response, False if it was refused, and None until either. Compare ``accepted``."""
     response: bytes | None = None
     log_index: int = 0
     """The log entry that delivered the message; 0 before format 4."""
@@ -128,7 +133,10 @@ class _MessageRecord(NamedTuple):
     It also restarts a run that completes without receiving it.
     """
     accepted: str = ""
-    """The path of the step that has accepted the update to respond later, even if a retry has dropped that step."""
+    """The path of the step that has accepted the update to respond later, even if a retry has dropped that step.
+
+    It stays empty for an update that its handler responds to at once.
+    """
     unanswered: str = ""
     """Why an accepted update gets no response."""
     sent_at: int = 0
@@ -139,10 +147,7 @@ class _MessageRecord(NamedTuple):
     at: int = 0
     """The *log time*, the timestamp of a log entry, at which it was acknowledged; 0 before format 10."""
     receipt_to: str = ""
-    """For an *event*, which is a signal from a topic: the *hub* that wants to know when the run has received it.
-
-    A hub is the built-in run that keeps and forwards the events for one key of a topic.
-    """
+    """For a topic's event: the id of the hub that wants to know when the run has received it."""
 
 
 class Arrival(NamedTuple):
@@ -392,6 +397,7 @@ def set_aside_events(context: CommandContext, run: Run, *, forgets_read: bool) -
     ``forgets_read``, that also holds for the events that the run has read.
     """
     txn = context.txn
+    # The id of each event starts with `DELIVERED`, so this scan skips the ordinary signals.
     for key, data in [*txn.scan(SIGNAL.seen_key(run.id, topic_ids.DELIVERED))]:
         seen = _MessageRecord(*unpack_record(data))
         is_unread = txn.get(SIGNAL.mail_key(run.id, seen.name, seen.number)) is not None
@@ -420,6 +426,7 @@ def update(context: CommandContext, command: commands.Update) -> Result:
         raise Refused("run_ended", outlived_message(run.id, command.update_id))
     response = _stored_response(context.txn, run, command.update_id)
     if response is not None:
+        # `is_accepted` is the record's `ok`: False means that `data` is a refusal.
         is_accepted, data = response
         # A command's result must fit into one network message. So the caller reads a large response from the state.
         is_large = len(data) > EVENT_BYTES_MAX
@@ -522,7 +529,11 @@ def _deliver(
     bounded: bool = True,
     needs_live: bool = True,
 ) -> None:
-    """Validate a message, append it to its mailbox, and store ``seen`` as the record of its id."""
+    """Validate a message, append it to its mailbox, and store ``seen`` as the record of its id.
+
+    With ``bounded``, a full mailbox refuses the message. That is off for a topic's event, and for the message that has
+    just started or restarted its run. With ``needs_live``, an ended run refuses it.
+    """
     name = seen.name
     if needs_live and not run.live:
         raise Refused("run_ended", f"run {run.id} has ended; it accepts no more {kind.noun}s")
@@ -550,7 +561,8 @@ def _deliver(
     if len(payload) > VALUE_BYTES_MAX:
         _count_large(context.txn, run, [mailbox_name(kind, name), number, len(payload)], bounded)
     context.txn.put(count_key, keyspace.u64(number + 1))
-    # A row of an outbox and an event may bring their own time. Any other message gets that of this log entry.
+    # A row of an outbox and an event may bring their own time. Any other message gets that of this log entry,
+    # from format 10 on ("ordered_inlets").
     at = seen.at or (context.log_time if context.supports("ordered_inlets") else 0)
     kind.put(context.txn, run.id, mail_id, seen._replace(number=number, at=at))
     context.txn.put(kind.mail_key(run.id, name, number), pack_record([mail_id, payload]))
@@ -662,6 +674,8 @@ def reply_to_waiter(context: CommandContext, run_id: RunId, update_id: str) -> N
         waiters.fail(context, waiter, "Unanswered", message, AttemptOutcome.PARTIAL)
 
 
+# This and the next function serve a step of another run that has sent a message (`ask_delivery`). The step withdraws
+# its update when it stops waiting for the response.
 def withdraw_update(context: CommandContext, run_id: RunId, update_id: str) -> bool:
     """Remove an update and free its id, unless the run has ever received it. Return whether it was removed."""
     seen = UPDATE.find(context.txn, run_id, update_id)
@@ -686,7 +700,7 @@ def set_aside(context: CommandContext, command: commands.SetAside) -> Result:
     if not run.live or run.epoch != command.epoch:
         return refused_result("stale", "the run has another owner")
     seen = context.txn.get(SIGNAL.seen_key(run.id, command.signal_id))
-    # These are the first two fields of a `_MessageRecord`.
+    # Here `seen` is still packed. These are the first two fields of its `_MessageRecord`.
     name, number = ("", 0) if seen is None else unpack_record(seen)[:2]
     key = SIGNAL.mail_key(run.id, name, number)
     waiting = context.txn.get(key)
@@ -944,6 +958,7 @@ def unread_messages(reader: Reader, run: Run) -> Iterator[tuple[str, str, Value]
 
 
 def _unread(reader: Reader, run: Run) -> Iterator[tuple[_Kind, str, _MessageRecord]]:
+    """Yield the kind, id and record of each message in a run's mailboxes, except the updates that its end refused."""
     for kind in (SIGNAL, UPDATE):
         for mail_id, seen in kind.pending(reader, run.id):
             # The end of a run refuses its unread updates, except those that it had received before a retry put them
@@ -972,7 +987,7 @@ def is_late(reader: Reader, run: Run, signal_id: str) -> bool:
     later = range(length, run.length)
     events = (history.decode(runs.event(reader, run, position)) for position in later)
     # It is late if the code has since only run to its end, without a wait in which it could have read the signal.
-    # `Yielded` events are those that follow from the code alone.
+    # `Yielded` events are those that follow from the code alone. A pause and its end give the code no such wait either.
     return all(
         isinstance(event, history.Yielded | history.Paused | history.Resumed) for event in events
     )
@@ -1061,7 +1076,7 @@ def answer_of(reader: Reader, run_id: RunId, update_id: str) -> tuple[bool, Valu
 
 
 def _stored_response(reader: Reader, run: Run, update_id: str) -> tuple[bool, bytes] | None:
-    """Return whether an update was accepted, and its packed response; None while its sender must wait."""
+    """Return an update's ``ok``, and its packed response or refusal; None while its sender must wait."""
     seen = UPDATE.find(reader, run.id, update_id)
     # `catching_up` names an update whose checkpoints, the variables that the workflow publishes, are not committed yet.
     # A sender that reads them after the response must see the new values.
