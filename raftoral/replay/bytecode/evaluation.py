@@ -288,7 +288,7 @@ class Evaluator:
                 if _Effect.INSTANT not in effects or self._finds_all:
                     continue
             # After a caught exception, such as a step's, the generator can end without the waits that would follow.
-            if n in function.catches or (n in function.exits and self._may_suppress(scope)):
+            if n in function.catches or (n in function.exits and self.may_suppress(scope)):
                 found[n] = {_Effect.STEP}
             previous = function.previous.get(n, ())
             # The walk has come back to where the generator is now, without meeting a wait.
@@ -297,7 +297,7 @@ class Evaluator:
             seen |= earlier
         return found, may_pass
 
-    def _may_suppress(self, scope: Scope) -> bool:
+    def may_suppress(self, scope: Scope) -> bool:
         """Return whether a `with` in a function may swallow an exception. Our own managers, such as `scope`, do not."""
         # A call of one of our functions has the value `STEP`.
         return any(each is not _Effect.STEP for each in self._all(scope.function.managers, scope))

@@ -212,20 +212,24 @@ class Function:
             self._reachable[start, with_handlers] = self._walk(start, with_handlers, stops=())
         return self._reachable[start, with_handlers]
 
-    def may_return_after_error(self, start: int) -> bool:
-        """Return whether an `except` that can come after ``start`` leads to a return.
+    def may_return_after_error(self, start: int, *, may_suppress: bool) -> bool:
+        """Return whether an `except` that can come after ``start`` leads to a return; with ``may_suppress``, a `with`.
 
         ``except Cancelled`` does not count: it runs only when the branch has lost.
         """
         for n in self.reachable(start, with_handlers=True):
             opname = self._all[n].opname
+            is_match = opname in ("CHECK_EXC_MATCH", "CHECK_EG_MATCH")
             is_bare = opname == "POP_TOP" and n - 1 in self.catches
-            is_named = opname == "CHECK_EXC_MATCH" and self._all[n - 1].argval != "Cancelled"
-            # A match is followed by the jump to the next clause, and then by the clause's own body.
-            if is_bare or is_named:
-                body = self.reachable(n if is_bare else n + 2, with_handlers=False)
-                if not body.isdisjoint(self.returns):
-                    return True
+            if is_bare or (may_suppress and n in self.exits):
+                body = n
+            elif is_match and self._all[n - 1].argval != "Cancelled":
+                # A match is followed by the jump to the next clause, and then by the clause's own body.
+                body = n + 2
+            else:
+                continue
+            if not self.reachable(body, with_handlers=False).isdisjoint(self.returns):
+                return True
         return False
 
     def instructions_after(self, start: int) -> list[dis.Instruction]:

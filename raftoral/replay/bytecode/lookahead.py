@@ -88,9 +88,23 @@ def may_end_by_error(generator: object) -> bool:
     if type(generator) is not GeneratorType or isinstance(scopes := _scopes(generator), Declared):
         return False
     if generator not in _MAY_END_BY_ERROR:
-        may_return = any(each.function.may_return_after_error(each.start) for each in scopes)
-        _MAY_END_BY_ERROR[generator] = may_return or can_reach_raise(scopes)
+        _MAY_END_BY_ERROR[generator] = _may_return_after_error(scopes) or can_reach_raise(scopes)
     return _MAY_END_BY_ERROR[generator]
+
+
+def _may_return_after_error(scopes: list[Scope]) -> bool:
+    """Return whether some frame can return from a handler, and all its callers can then return too."""
+    evaluator = Evaluator()
+    for scope in reversed(scopes):
+        function, may_suppress = scope.function, evaluator.may_suppress(scope)
+        if not scope.is_ours and function.may_return_after_error(
+            scope.start, may_suppress=may_suppress
+        ):
+            return True
+        # This frame loops forever, whatever the helpers inside it return.
+        if function.reachable(scope.start, with_handlers=False).isdisjoint(function.returns):
+            return False
+    return False
 
 
 def is_last(generator: object) -> bool:

@@ -7,7 +7,7 @@ import contextlib
 import enum
 import functools
 import operator
-from contextlib import nullcontext
+from contextlib import suppress
 from dataclasses import dataclass
 
 import pytest
@@ -385,11 +385,25 @@ def notes_until_bad():
             return
 
 
+def notes_until_suppressed():
+    with suppress(ValueError):
+        while True:
+            int((yield from ReceiveSignal("note")))
+
+
+def one_note():
+    READ.append(note := Note((yield from ReceiveSignal("note"))))
+    try:
+        int(note.text)
+    except ValueError:
+        return
+
+
 def typed_notes():
     try:
-        with nullcontext():
+        with scope("notes"):
             while True:
-                READ.append(Note((yield from ReceiveSignal("note"))))
+                yield from one_note()
     except Cancelled:
         return
     except WorkflowFailed:
@@ -398,7 +412,8 @@ def typed_notes():
 
 
 LISTENERS = {
-    each.__name__: each for each in (checked_notes, parsed_notes, notes_until_bad, typed_notes)
+    each.__name__: each
+    for each in (checked_notes, parsed_notes, notes_until_bad, notes_until_suppressed, typed_notes)
 }
 
 
