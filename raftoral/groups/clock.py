@@ -43,6 +43,7 @@ TRANSIT_MS: Final = 250
 """By how much a peer's clock may seem to be behind ours only because its reading took time to arrive."""
 
 _BOOTTIME: Final = boottime_clock()
+"""The id of the system's clock that keeps counting during a suspend; None if `time.monotonic` must do."""
 
 
 class Clock(Protocol):
@@ -105,6 +106,7 @@ class GroupClock:
         now = self._boottime()
         lower_bound = self._known + (now - self._since) * _HALF_SPEED
         # Follow the median, but if that is behind, keep advancing at half speed until it has caught up.
+        # The median knows nothing of `offset`, so take that out of the bound, and add it to the result.
         time = max(lower_bound, self._median(now, lower_bound - self.offset) + self.offset)
         # A leader may put this time into an entry, so it must not return a lower one later.
         if self._is_leader:
@@ -197,6 +199,7 @@ class PeerClocks:
         if median - self._steady <= JUMP_MS:
             self._steady, self._jump = median, None
             return
+        # The median is more than `JUMP_MS` ahead of `_steady`. Start timing that jump, or continue to.
         since, lowest = self._jump or (now, median)
         lowest = min(lowest, median)
         self._jump = since, lowest
@@ -210,6 +213,7 @@ class PeerClocks:
         ``lower_bound`` is the least that the group's time can be. The result is the median, unless that is more than
         `JUMP_MS` ahead of it. Then it is the median without its recent jump.
         """
+        # `_median` and `_steady` are offsets from the boot time, so adding them to `base` gives wall-clock times.
         base = now * 1_000 + self.dev_offset
         median = base + self._median
         return median if median - lower_bound <= JUMP_MS else base + self._steady
@@ -228,6 +232,7 @@ class PeerClocks:
         Returns 0 for an unknown node, and with fewer than two peers, when it is impossible to say whose clock is
         wrong.
         """
+        # A group's host uses the result to keep a node with a wrong clock from leading.
         if len(self._walls) < 2:
             return 0
         wall = self._own if node is None else self._walls.get(node, self._median)

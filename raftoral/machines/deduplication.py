@@ -12,6 +12,9 @@ success would claim an effect that it does not have.
 
 An object's last 64 results are kept as ``[digest of the id, result, digest of the operation and its arguments]``. Old
 records lack the last item.
+
+The start of a run is deduplicated differently, by a digest in the run's own record. The last three functions build and
+compare that digest.
 """
 
 from __future__ import annotations
@@ -94,6 +97,7 @@ def apply_once(
     if not check_request(request):
         return change()
     digest, results = _digest_of(request), _records(context.txn, key)
+    # `digest` stands for the request's id, and `content` for what it asks.
     content = _content(command, arguments)
     for seen_digest, seen_result, *seen_content in results:
         if seen_digest == digest:
@@ -107,6 +111,7 @@ def apply_once(
         result = change()
     except Refused as refused:  # Raised before anything is changed.
         result = refused_result(refused.kind, str(refused))
+    # An entry from an old release must store what it stored then, or the replicas would differ.
     record = [digest, result, content] if command.compared else [digest, result]
     context.txn.put(key, pack_record([*results, record][-REQUESTS_KEPT:]))
     return result
@@ -133,6 +138,7 @@ def content_of(command: Request) -> bytes:
 
 def result_of(reader: Reader, key: bytes, request: str, content: bytes) -> Result | None:
     """Return the stored result of the request with this id and this `content_of`, or None. It changes nothing."""
+    # An old record has no content, and so never matches.
     wanted = [_digest_of(request), content]
     records = _records(reader, key)
     return next((result for seen, result, *rest in records if [seen, *rest] == wanted), None)
@@ -172,7 +178,7 @@ def reused_id_message(request: str) -> str:
 # A start is not deduplicated by `apply_once`. Its id and this digest are stored in the record of the run itself.
 def start_digest(options: Sequence[Value], given: bytes) -> str:
     """Return `StartRun.sent`: a digest of the caller's ``options``, then one of the packed input ``given``."""
-    # The result has two halves, and each byte takes two hexadecimal digits.
+    # The result has 32 hexadecimal digits: two halves of eight bytes each.
     size = START_DIGEST_LENGTH // 4
     # `normalize_packed` gives the form of a packed value in which it is compared.
     halves = pack_record(options), normalize_packed(given)

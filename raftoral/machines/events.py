@@ -5,6 +5,8 @@ committed, `Signalled` makes the run's *owner*, the node that executes it, check
 events from its own replica. They are neither stored nor sent.
 
 A run's *epoch* is a number that rises with each new owner, so that the group can refuse a former owner's writes.
+A *signal* is a one-way message to a run, and an *update* is one whose sender waits for a response. Both wait in a named
+*mailbox* until the code reads them. A value is *large* if it is above the usual limit of 256 KiB.
 """
 
 from __future__ import annotations
@@ -195,5 +197,6 @@ Event: TypeAlias = (
     | BarPending
     | Warned
     | Rewritten
+    # A newer release has written the command, so this node must stop.
     | Unreadable
 )

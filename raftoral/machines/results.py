@@ -5,6 +5,10 @@ returns ``ok_result(*Started("joined", 2))``, which is ``["ok", "joined", 2]``, 
 ``read(Started, result)``.
 
 A later release may add a last field, which `read` drops. So never reorder the fields, and give a new one a default.
+
+Names such as `Signal` and `AskPermits` are those of commands, in `raftoral.machines.commands`. A *signal* is a one-way
+message to a run, and an *update* is one whose sender waits for a response. A *fork* is a new run with a copy of
+another's first events.
 """
 
 from __future__ import annotations
@@ -26,7 +30,7 @@ SESSION_ENDED: Final = "ended"
 
 def read(kind: type[Record], result: Result) -> Record:
     """Return the values of an accepted command, or the details after the message of a refused one."""
-    # A refusal starts with its tag, its code and its message.
+    # An accepted result starts with "ok". A refusal starts with three items: its tag, its code and its message.
     values = result[3:] if is_refused(result) else result[1:]
     record: Any = kind
     return record(*values[: len(record._fields)])  # type: ignore[no-any-return]
@@ -38,6 +42,7 @@ class Started(NamedTuple):
     outcome: str
     """``started``, or ``joined`` if the run existed."""
     version: int
+    """The version of the workflow."""
 
 
 class Signaled(NamedTuple):
@@ -105,6 +110,7 @@ class Retried(NamedTuple):
     """The result of a retry."""
 
     outcome: str
+    """``retried``."""
     generation: int
     """The number of the run's history. Each retry starts a new one."""
 

@@ -10,7 +10,8 @@ Many modules find such *obstacles*. They only report a `Kind` and a text. `TABLE
 first in the order of `Handling` decides.
 
 A run's *owner* is the node that executes it. A *replay* runs the workflow's code against its history, and the *driver*
-is the part of the node that loads runs and performs the owner's actions.
+is the part of the node that loads runs and performs the owner's actions. A *branch* is one of a run's concurrent
+generators, and an *attempt* is one execution of a step's activity.
 """
 
 from __future__ import annotations
@@ -121,13 +122,15 @@ class Obstacle(NamedTuple):
 
 def first_of(*candidates: Obstacle | None) -> Obstacle | None:
     """Return the obstacle that takes precedence, among those that have a text."""
+    # An obstacle without a text is a check that is still running; see `Handling.WITHHOLD`.
     found = [each for each in candidates if each and each.text]
     return min(found, key=lambda each: each.precedence) if found else None
 
 
 def bug_of(replay: Replay) -> Obstacle | None:
     """Return the first bug that has stopped a branch."""
-    # Only the first counts. Its kind says whether the branch's `finally` blocks have already run.
+    # `replay.bugs` maps each such branch to a text and an exception. The kind says whether the branch's `finally`
+    # blocks have already run.
     for branch, (text, _) in replay.bugs.items():
         return Obstacle(Kind.BUG_AFTER_CLEANUP if replay.has_cleaned_up(branch) else Kind.BUG, text)
     return None
@@ -146,6 +149,7 @@ class Obstacles(dict[Handling, Obstacle]):
 
     def add(self, kind: Kind, text: str) -> None:
         """Report an obstacle, in place of any that is handled alike."""
+        # A kind with several handlings is stored under each of them.
         self.update(dict.fromkeys(TABLE[kind].handlings, Obstacle(kind, text)))
 
     def replace(self, handling: Handling, obstacle: Obstacle | None) -> None:

@@ -12,6 +12,8 @@ out, since a restored run draws them again.
 
 A restored run cannot always know that its inputs are those that it had in the original, *lost* cluster. Its token is
 then not *tied* to the earlier one (`is_tied`), and the run stops until an operator resumes it.
+
+In the names below, an event is *repeated* if it was appended after the restore.
 """
 
 from __future__ import annotations
@@ -36,6 +38,7 @@ if TYPE_CHECKING:
     from raftoral.replay.interpreter import Replay
     from raftoral.replay.waits import CallbackWait
 
+# The two kinds of input, as events: what has reached the run from outside, and what its own steps have returned.
 _MESSAGES: Final = (
     history.SignalReceived,
     history.UpdateAnswered,
@@ -48,6 +51,7 @@ _RESULTS: Final = (history.ActivityEnded, history.AskEnded, history.ChildEnded)
 def derive(key: bytes, run: Run, path: str, request: bytes) -> str:
     """Return the token of the callback at ``path``."""
     # `generation` numbers the run's histories: it grows when the run continues as new or is retried.
+    # ``request`` stands for what the callback answers: digests of an approval's request, or of the run's inputs.
     subject = pack_record([run.id, lineage.of_run(run), run.generation, path, request])
     secret = hmac.digest(key, subject, "sha256")[: callbacks.SECRET_BYTES]
     return callbacks.Token(run.id, run.generation, path, secret).encode()
@@ -79,6 +83,7 @@ class Inputs:
     __slots__ = ("_position", "_sum")
 
     def __init__(self) -> None:
+        # `_sum` is the XOR of the digests of the inputs before the history position `_position`.
         self._position = self._sum = 0
 
     def digest(self, reader: Reader, run: Run) -> bytes:
@@ -123,6 +128,7 @@ def is_tied(reader: Reader, run: Run, replay: Replay, path: str, secret: TokenSe
 def is_outdated(reader: Reader, run: Run, callback: CallbackWait) -> bool:
     """Return whether a restored run has had an input since it opened a callback, which the token does not cover."""
     # Find the position at which the callback was opened. If it is not in the history yet, no input can follow it.
+    # The owner asks this when a step is about to send the token out.
     events = enumerate(runs.live_history(reader, run.id))
     openings = (
         position

@@ -49,6 +49,7 @@ class Compensations:
     def __init__(self) -> None:
         self.running: dict[str, Branch] = {}
         """The branch of each compensation that has started and not ended."""
+        # The compensations that have ended with an error.
         self.failed: dict[str, Compensate] = {}
         # An operator has given these up, with `raftoral skip`.
         self.skipped: set[str] = set()
@@ -89,6 +90,8 @@ class Compensations:
 
     def wait(self, caller: Branch, effect: AwaitCompensations) -> None:
         """Block a branch until its compensations have ended. A cancelled branch does not wait."""
+        # ``effect.unwound`` has the paths of the saga's activity steps, and ``effect.over`` says that its compensations
+        # have all ended.
         self.unwound.update(effect.unwound)
         if caller.cancelling:
             detach(effect)
@@ -121,6 +124,7 @@ class Compensations:
 
     def final_error(self, error: BaseException | None) -> BaseException | None:
         """Return the error of a run whose code has ended with ``error``, including the failed compensations."""
+        # This is the function of the same name in `raftoral.replay.effects.sagas`.
         return final_error(error, self.failed.values())
 
     def raise_if_failed(self) -> None:
@@ -153,6 +157,7 @@ def open_calls(
 
     The call is empty if it is not known yet, as for a step with an unknown outcome.
     """
+    # These are the calls that the run would make if it were cancelled now.
     calls, seen = {}, set[int]()
     for branch in branches:
         undo = branch.scopes.undo
@@ -165,6 +170,7 @@ def open_calls(
                     # A watchdog aborts code that runs too long without calling `pause`. Packing one call counts
                     # towards that limit, and not packing all of them together.
                     pause()
+                # A `Work` is a ready-made call, such as a `Compute`. Any other compensation has yet to be built.
                 calls[step.path] = (
                     call_bytes(step.compensation, rules)
                     if isinstance(step.compensation, Work)

@@ -14,6 +14,9 @@ events does not show the cause in general, since code can save an error and rais
 So the interpreter marks an error with its `Origin` when it raises it in the code. The mark stays on the object, however
 long the code saves it. An error of the code's own has the causes of the error that it wraps. `causes_of` follows these
 links when the run ends, and `raftoral.machines.retry.causes` uses the result.
+
+This module also defines `Evidence`, which carries those causes and the other facts that a retry needs. A step is named
+by its *path*. A *group* runs several *branches* of the code concurrently.
 """
 
 from __future__ import annotations
@@ -107,6 +110,7 @@ def set_context(error: BaseException, handled: BaseException) -> None:
 
     Python's ``__context__`` says the same, but setting that would change the traceback that the history stores.
     """
+    # The evaluator of `.rwf`, Raftoral's own language, calls this.
     if error is not handled:
         vars(error).setdefault(_CONTEXT, handled)
 
@@ -135,9 +139,11 @@ def causes_of(error: BaseException, run_id: str) -> list[str]:
         if id(error) in seen:
             continue
         seen.add(id(error))
+        # If the error was raised for several failed branches, the errors of the others are causes too.
         pending += [(each, is_wrapped) for each in vars(error).get(_SIBLINGS, ())]
         origin = _deciding_origin(error)
         if origin is None:
+            # The error is the code's own, so look at those that it wraps.
             pending += [(each, True) for each in _wrapped_by(error)]
         elif origin.run_id == run_id and not (is_wrapped and origin.has_fallback):
             found[origin.path] = origin.position
@@ -158,6 +164,7 @@ def _deciding_origin(error: BaseException) -> Origin | None:
 
 
 def _context_of(error: BaseException) -> BaseException | None:
+    """Return the error that was being handled when this one was raised. One from `set_context` has precedence."""
     context: BaseException | None = vars(error).get(_CONTEXT, error.__context__)
     return context
 
@@ -166,5 +173,6 @@ def _wrapped_by(error: BaseException) -> Sequence[BaseException]:
     """Return the errors that a traceback would show as the cause of this one, or as the members of its group."""
     if isinstance(error, BaseExceptionGroup):
         return error.exceptions
+    # ``raise ... from ...`` sets ``__suppress_context__``.
     wrapped = error.__cause__ if error.__suppress_context__ else _context_of(error)
     return () if wrapped is None else (wrapped,)

@@ -20,6 +20,8 @@ cases.
 
 A run that is given its lineage by a parent, a schedule or an outbox stores it in `Run.request`, as in
 ``~lineage:schedule 0``. That field normally has the id of the caller's request, but these runs have no such caller.
+
+A *family* is a top-level run and all its descendants.
 """
 
 from __future__ import annotations
@@ -96,16 +98,20 @@ def is_inherited(run: Run) -> bool:
 
 def of_top_level(lineage: str) -> str:
     """Return the part of a lineage that all members of a family share, whatever their retries and restarts."""
+    # This tells a child of the current order-7 from one that a purged order-7 has left under the same id.
     return lineage.partition("+")[0].partition("@")[0]
 
 
 def has_restart(lineage: str) -> bool:
     """Return whether a message has restarted the run with this lineage, or one of its ancestors."""
+    # After a restore, a start by a message is not taken to repeat the lost run's start, since it may bring new work.
     return "@" in lineage
 
 
 def latest_time(lineage: str) -> int:
     """Return the time of the last call or signal that a lineage depends on; 0 if there is none."""
+    # After a restore, the caller compares the result with the time of the restore. For
+    # ``1767225600000+2@1767312000000``, the parts are the two times, without the generation.
     parts = [each.partition("+")[0] for each in lineage.split("@")]
     # Times in milliseconds lie between 2**40 (the year 2004) and 2**48. A digest from `of_restart_by_ask` is smaller,
     # and the id of an outbox's row is larger.
@@ -188,6 +194,7 @@ def _shorten_period(txn: Transaction, run_id: str, reserved: int) -> int:
     """
     schedule = run_id.rpartition("@")[0]
     key = keyspace.REUSE_PERIODS + blake2b(schedule.encode(), digest_size=2).digest()
+    # A missing key reads as 0.
     period = keyspace.number_of(txn.get(key)) or PERIOD_MAX_MS
     if 0 < reserved < period:
         txn.put(key, keyspace.u64(reserved))

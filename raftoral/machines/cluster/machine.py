@@ -7,6 +7,9 @@ other groups, the deployed workflows and the API's tokens. `raftoral.machines.cl
 Every replica must reach the same state. So `apply` reads no clock, and accepts any input: an invalid command gets a
 refusal as its result. An exception would stop all nodes, at every restart. Beside the result, `apply` returns events,
 from which the node learns what has changed.
+
+The other Raft groups, which hold the runs, are the *execution groups*. The cluster's *format* is a number that says
+which features its stored data may use, so that nodes of different releases can work together during an upgrade.
 """
 
 from __future__ import annotations
@@ -63,6 +66,7 @@ class Management:
         self, index: Index, at: Millis, command: bytes, txn: Transaction
     ) -> tuple[Result, Sequence[Event]]:
         """Apply one committed command, with the leader's timestamp ``at``. Return its result and its events."""
+        # Store the timestamp. `now` is the date that it stands for, which is earlier if the clock has been set back.
         now, _ = group_time.advance(txn, at)
         try:
             match commands.decode(command):
@@ -88,6 +92,7 @@ class Management:
                         txn.delete(b"i/" + group.to_bytes(4, "big"))
                     return ok_result(), ()
                 # Clocks, the secret of callbacks, and the data format
+                # An operator corrects a clock that has run ahead. `by` is the correction in milliseconds, or 0.
                 case commands.SetTimeBack(to):
                     if by := group_time.set_back(txn, to):
                         # Tokens expire by the real time, without the advances of a development clock.
@@ -130,6 +135,7 @@ class Management:
                     absent_voters = {*absent}.intersection(management.may_vote(txn))
                     txn.put(ABSENT, pack_record(sorted(absent_voters)))
                     return ok_result(), (TopologyChanged(),)
+                # Finish removing a node, once it is no longer a member of any execution group.
                 case commands.ForgetNode(node_id):
                     return membership.forget_node(txn, node_id)
                 # Versions of workflows
@@ -165,10 +171,12 @@ class Management:
                         # The command also lists the node's workflows, which decide on which schedules it has a vote.
                         schedule_votes.decide(txn)
                     return ok_result(), (TopologyChanged(),)
+                # A node's declaration of a schedule is its *vote* on that schedule's settings.
                 case commands.DeclareSchedules() as declared:
                     if management.node(txn, declared.node) is not None:
                         schedule_votes.record(txn, declared)
                     return ok_result(), (TopologyChanged(),)
+                # A *worker* is a process that runs activities without being a node.
                 case commands.AddOffers() as added:
                     offers.add_for_workers(txn, added)
                     return ok_result(), (TopologyChanged(),)
@@ -191,6 +199,7 @@ class Management:
                     reopening.reopen(txn, now)
                     outbox_claims.release_all(txn)
                     return ok_result(), ()
+                # Record that an outbox is this cluster's, or that it seems to be another's and must await `Reopen`.
                 case commands.ClaimOutbox() as claimed:
                     outbox_claims.claim(txn, claimed)
                     return ok_result(), ()
@@ -223,6 +232,7 @@ class Management:
                     return refused_result("usage", f"group 0 knows no `{other.tag}`"), ()
         except UsageError as error:
             return refused_result(error.code, str(error)), ()
+        # A newer release has written the command. `Unreadable` makes this node discard its writes and stop.
         except ReleaseTooOld as error:
             return refused_result(error.code, str(error)), (Unreadable(str(error)),)
 

@@ -11,6 +11,8 @@ which must not take a replay of each. So an approval also has these keys:
 The callback decides when the approval opens and ends. The record outlasts it by one *generation*, one history of the
 run. So if the manager clicks twice, and the run has continued as new in between, the second decision is still
 recognized as a repetition.
+
+An approval is `OPEN` until it is `DECIDED`, has `TIMED_OUT`, or is `WITHDRAWN` because the run no longer waits for it.
 """
 
 from __future__ import annotations
@@ -37,7 +39,10 @@ OPEN, DECIDED, TIMED_OUT, WITHDRAWN = "open", "decided", "timed out", "withdrawn
 
 RECORDS: Final = b"y/"
 REQUESTS: Final = b"z/"
-"""The sections of a run. A request is kept until its approval has ended, or its generation has."""
+"""What follows ``r/order-7/`` in the keys above.
+
+A request is kept until its approval is decided or has timed out, or until its generation ends.
+"""
 
 TAG_LENGTH: Final = 16
 SHOWN_MAX: Final = 100
@@ -125,6 +130,7 @@ def request_of(reader: Reader, run_id: RunId, tag: str) -> tuple[Value, int]:
 
 def add(txn: Transaction, run: Run, new: Record, request: history.CellSet) -> None:
     """List an approval. One that a retry opens again keeps its age, and its decision if it has one."""
+    # Only a decided approval has ``digests``.
     if (old := find(txn, run.id, new.tag)) is not None:
         new = old._replace(
             generation=new.generation, due=new.due, state=DECIDED if old.digests else OPEN
@@ -165,6 +171,7 @@ def end_generation(txn: Transaction, run: Run) -> None:
     if stored:
         withdraw_all(txn, run.id)
     for key, data in stored:
+        # ``run`` still has the generation that ends. Its records stay, so that a repeated decision is recognized.
         if Record(*unpack_record(data)).generation < run.generation:
             txn.delete(key)
 

@@ -9,7 +9,8 @@ Older records have only the sentence, from which `of_sentence` derives the kind.
 those sentences.
 
 Most runs park in one of two ways. Its *owner*, the node that executes it, reports a *fault*, such as a bug. Or every
-member has *refused* the run, for example for lack of its code, and it has no owner.
+member has *refused* the run, for example for lack of its code, and it has no owner. A `Run` stores the first as
+``fault`` and ``fault_kind``, and the second as ``reason`` and ``refusal_kind``.
 """
 
 from __future__ import annotations
@@ -91,6 +92,7 @@ BEFORE_RESTORED_STEP: Final = frozenset({Kind.RESTORED_STEP, Kind.RESTORED_REPEA
 AFTER_RESTORE: Final = AWAITING_RESUME | BEFORE_RESTORED_STEP | {Kind.RESTORED}
 
 UNREAD_OUTBOX: Final = "a timer is due, but an outbox is not being delivered: "
+"""How the sentences of `Kind.UNREAD_OUTBOX` begin. `raftoral.owner.outbox_timers` completes them."""
 _RESTORED: Final = "the cluster was restored, and "
 _BY_PREFIX: Final = {
     NOBODY_YET: Kind.UNASSIGNED,
@@ -128,6 +130,7 @@ def of_sentence(reason: str, *, is_refused: bool) -> Kind:
     for prefix, kind in _BY_PREFIX.items():
         if reason.startswith(prefix):
             return kind
+    # No prefix matches. A refusal is then taken for a failed replay, and a fault for a bug, unless it shows more.
     if is_refused:
         if is_unregistered(reason):
             return Kind.UNREGISTERED_WORKFLOW
@@ -149,7 +152,7 @@ def of_reason(run: Run) -> Kind | None:
     # A run that has lost its owner may still show the fault that this owner had reported.
     if run.owner or run.reason == run.fault:
         return of_fault(run)
-    # If no member is up, the stored kind may be left from an earlier refusal.
+    # `NOBODY_YET` is the reason while no member is up. The stored kind may be left from an earlier refusal.
     if run.refusal_kind and run.reason != NOBODY_YET:
         return Kind(run.refusal_kind)
     return of_sentence(run.reason, is_refused=True)

@@ -10,6 +10,11 @@ tell a repeated start, whose result has expired, from a conflicting one.
 
 Children, whose ids have a slash, leave no tombstones: only a message from the parent can start a child, and
 `raftoral.machines.send_queue` drops late duplicates of those.
+
+A tombstone has two keys. The second is an index by the time at which the id becomes free:
+
+    REMOVED_IDS + digest of the id             the `Tombstone`
+    FREE_IDS + free_at + digest of the id      empty
 """
 
 from __future__ import annotations
@@ -81,6 +86,7 @@ def add_tombstone(
     # An ``unstarted`` run only records that a start was refused. Nothing was done under its id.
     if "/" in run.id or run.unstarted or (run.id_retention <= run.retention and not deleted):
         return
+    # The field holds the id of the start's request, and then the digests of its options and input.
     request_id, sent = runs.split_start(run.request)
     work, request = work_digest(run.name, run.input_hash), digest(request_id)
     # ``ended_age`` is the group's age when the run ended.
@@ -88,6 +94,7 @@ def add_tombstone(
     # The history may have been due to stay for longer than the id.
     if deleted:
         free_at = max(free_at, runs.expiry(run, run.ended_age))
+    # `trim_defaults` below omits the last fields if they have their defaults, so an empty ``sent`` is not stored.
     as_sent = sent_digest(run.name, sent) if keeps_sent else b""
     tombstone = Tombstone(work, request, run.status, run.generation, free_at, deleted, as_sent)
     txn.put(keyspace.REMOVED_IDS + _id_digest(run.id), pack_record(trim_defaults(tombstone)))
@@ -107,6 +114,8 @@ def release(txn: Transaction, run_id: RunId, tombstone: Tombstone) -> None:
 
 def release_shared(txn: Transaction, other: Reader) -> None:
     """Delete the tombstones of the ids that the group ``other`` reserves too, as it may after a recovery."""
+    # A recovery rebuilds a cluster from data folders, whose groups may be from different times. ``other`` is the group
+    # with the later claim to these ids.
     for key, _ in other.scan(keyspace.REMOVED_IDS):
         if (data := txn.get(key)) is not None:
             free_at = Tombstone(*unpack_record(data)).free_at

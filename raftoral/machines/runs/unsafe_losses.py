@@ -13,7 +13,7 @@ normally repeated under the same idempotency key. That is unsafe in two cases:
 
 Times are stored as *log time*, the timestamp of a log entry. `raftoral.machines.runs.owners` calls the functions that
 write. `raftoral.owner.losses` looks a step's losses up with `of_run`, and *holds* the step: makes it wait for an
-operator.
+operator. A *successor* is a member that takes the lost one's runs over.
 """
 
 from __future__ import annotations
@@ -76,11 +76,14 @@ def of_run(reader: Reader, run: Run) -> dict[Millis, UnsafeLoss]:
     """
     code, found = f"{run.name}/{run.version}", {}
     for loss in _losses(reader):
+        # The code differs for this run if its current owner is a successor with another digest for its version.
         is_edit = code in dict(loss.edited).get(run.owner, ())
+        # Without a list from the lost member, any run may have had an attempt.
         may_have_run = loss.interrupted is None or run.id in loss.interrupted
         if may_have_run and (loss.is_unwitnessed or is_edit):
             at = Millis(loss.at - run.clock_offset)
             awaited_until = Millis(at + AWAITED_MS if loss.is_awaited else 0)
+            # An unknown timestamp becomes infinity, which rules no attempt out.
             last_stamp = loss.last_stamp - run.clock_offset if loss.last_stamp else math.inf
             found[at] = UnsafeLoss(is_edit, awaited_until, last_stamp)
     return found
@@ -92,6 +95,7 @@ def publish_code(txn: Transaction, command: Publish, lost_at: int | None) -> Non
     ``lost_at`` is the time at which its former process counts as lost, or None if that stopped in order. The member is
     its own successor then, so the loss is recorded if its code has changed.
     """
+    # ``code`` has an entry "NAME/VERSION DIGEST" for each version of a workflow.
     node, code = command.node, command.code
     if lost_at is not None:
         edits = _edits(txn, node, {node: code})

@@ -47,7 +47,9 @@ UNDELIVERED: Final = "undelivered"
 """The workflow name in the record of a refused message, and the start of its id."""
 
 TEXT_LENGTH_MAX: Final = 200
+"""The most characters of a workflow's name that a record keeps."""
 MESSAGE_LENGTH_MAX: Final = 2_000
+"""The same for the error's text. The record of a refused message, which also names its receiver, keeps twice that."""
 
 
 def command_for(
@@ -72,6 +74,7 @@ def command_for(
         # `Parent.child` builds the id, ``parent/generation/path``, where a generation numbers the histories of the
         # parent. An id that is too long is dealt with below.
         begin = replace(begin, run_id=parent.child(shortens=False), parent=parent.encode())
+    # `failure_of` returns the error's name, message and details.
     cause, message, _ = failure_of(error)
     if len(begin.run_id) > child_ids.LENGTH_MAX:
         # The id is too long to be stored, so use its shortened form, `top-level run/generation/digest`. A child's id
@@ -81,6 +84,7 @@ def command_for(
         link = children.Parent(top_level, int(generation), path, awaited=False, asked=parent.asked)
         begin = replace(begin, run_id=link.child(), parent=link.encode())
         message = f"{message!s}. It is step `{parent.path:.200}` of run {parent.id}"
+    # By now, `begin` has the id and the parent under which the record is stored.
     return commands.RefuseStart(
         begin.run_id,
         begin.name[:TEXT_LENGTH_MAX],
@@ -132,6 +136,7 @@ def _is_open(reader: Reader, parent: children.Parent) -> bool:
 def record(context: CommandContext, command: commands.RefuseStart) -> Result:
     """Store a refused start as a failed run, unless its id is in use."""
     parent = children.parent_of(command.parent)
+    # Check that the id is valid, and that a child's matches its parent.
     starting.check_id(command.run_id, parent)
     # Refuse the command if the id belongs to another Raft group.
     check_slot(context.txn, command.run_id, fenced=True)
@@ -140,6 +145,7 @@ def record(context: CommandContext, command: commands.RefuseStart) -> Result:
     # Refuse it for now if the keys of an earlier run with this id are still being deleted.
     retention.check_cleared(context.txn, command.run_id)
     name, given = command.name[:TEXT_LENGTH_MAX], unpack_value(command.input)
+    # The record gets a history of two events: its start, and its failure.
     started = history.RunStarted(
         name,
         command.version,

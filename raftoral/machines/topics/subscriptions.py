@@ -11,6 +11,9 @@ event, and the run's Raft group accepts only an event whose token it finds here.
 A subscription lasts until the run unsubscribes, completes, or is replaced or purged. A run that has failed keeps it,
 since it may be retried. A subscription that `Unsubscribe` has ended is remembered for the rest of the run's current
 history. Events that were published before may still be on their way, and the run must get them.
+
+`Subscribe` and `Unsubscribe` are steps of the run's code. A *message* goes from one Raft group to another through the
+sender's `send_queue`, which numbers it, and resends it until it is handled.
 """
 
 from __future__ import annotations
@@ -75,12 +78,14 @@ def of_run(reader: Reader, run_id: str, section: bytes = OPEN) -> dict[RunId, Su
 
 def has_topic(reader: Reader, run_id: str, name: str) -> bool:
     """Return whether a run subscribes to any key of the topic with this name."""
+    # A hub's id has the form ``topic.NAME:KEY``.
     prefix = _key(run_id, OPEN, f"{topic_ids.PREFIX}{name}:")
     return next(reader.scan(prefix), None) is not None
 
 
 def has_token(reader: Reader, run_id: str, hub_id: str, token: int) -> bool:
     """Return whether the events with this token are meant for a run."""
+    # An ended subscription counts too, for the events that were on their way.
     found = find(reader, run_id, hub_id) or find(reader, run_id, hub_id, ENDED)
     return found is not None and found.token == token
 
@@ -136,6 +141,7 @@ def request_again(context: CommandContext, run: Run) -> None:
                 path=RENEWAL_PATH,
                 encrypted=run.encrypted,
             )
+            # An `Ask` carries a step's message to another run, together with the event that has requested that step.
             token = send_queue.post(
                 context, send_queue.Ask(hub_id, ask.encode(), event=each.request)
             )
