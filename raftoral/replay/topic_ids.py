@@ -11,6 +11,8 @@ the events and the subscribers:
 
 An *outbox* is a table in the application's database, through which a transaction can publish an event.
 
+Besides building and parsing these names, this module keeps users' own workflows and runs from taking them.
+
 These names are not in `raftoral.replay.effects.topics`, because the checker of `.rwf`, Raftoral's own workflow
 language, needs them without importing the effects.
 """
@@ -111,6 +113,8 @@ def is_hub(run_id: str, workflow: str) -> bool:
 
 def is_subscription(verb: str, target: str, name: str) -> bool:
     """Return whether a message to the run ``target`` is a `Subscribe` or an `Unsubscribe`."""
+    # `Subscribe` and `Unsubscribe` are the steps that a workflow yields. Each is recorded as a signal to the hub.
+    # ``verb`` is the kind of the message, and ``name`` the signal's name.
     return name in (SUBSCRIBE, UNSUBSCRIBE) and verb == "signal" and is_hub_id(target)
 
 
@@ -154,6 +158,7 @@ def delivered_id(hub: str, stored_id: str) -> str:
 
     It includes the hub, because a run may subscribe to several keys whose events have equal ids.
     """
+    # `event_id` serves here only as a hash function, and likewise in `origin_of`.
     return f"{origin_of(hub)}:{event_id(f'{hub}/{stored_id}')}"
 
 
@@ -169,6 +174,7 @@ def origin_of(hub: str) -> str:
 
 def keep_in(step: str) -> int:
     """Return the milliseconds in the name of an `EXPIRE` step; 0 for any other name."""
+    # For example, "expire 604800000 must_read" gives 604800000, which is seven days.
     found = re.fullmatch(f"{EXPIRE} ([0-9]{{1,17}})(?:{MUST_READ})?", step)
     return int(found[1]) if found else 0
 

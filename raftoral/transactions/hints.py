@@ -10,6 +10,9 @@ doubling intervals until it finds a row.
 
 The socket is in Linux's abstract namespace: it needs no shared folder, and any local process can reach it. So hints
 cause at most 20 polls a second that deliver nothing, after a burst of 10.
+
+An outbox has two relays, each with its own socket: one for workflows, and one for the tasks of Django's Tasks API
+(``for_tasks``).
 """
 
 from __future__ import annotations
@@ -84,6 +87,8 @@ class Listener:
     async def pause(self, seconds: float) -> None:
         """Wait for ``seconds``, or less after a hint. The relay passes zero if its last poll has delivered rows."""
         listening = self._socket or self._listen()
+        # After a delivery no hinted row is expected any more, and the rate limit starts afresh. Without a socket there
+        # are no hints, so this is a plain sleep.
         if not seconds or listening is None:
             self._commit_s, self._spent_until = math.inf, -math.inf
             await asyncio.sleep(seconds)
@@ -98,6 +103,8 @@ class Listener:
 
     async def _wait_for_rate_limit(self) -> None:
         """Wait until the limit on empty polls allows another one."""
+        # Each hinted poll puts `_spent_until` 50 ms further ahead. It may be ahead by half a second, which allows the
+        # burst. Beyond that, wait for the excess.
         wait_s = self._spent_until - EMPTY_POLLS_BURST / EMPTY_POLLS_PER_S - self._loop.time()
         if wait_s > 0:
             await asyncio.sleep(wait_s)
@@ -131,6 +138,7 @@ class Listener:
                 listening.bind(name)
                 # A forked child would keep the name bound after this process has ended.
                 close_in_forks(listening.fileno())
+                # All went well, so keep the socket open.
                 on_failure.pop_all()
                 self._socket = listening
         return self._socket

@@ -10,6 +10,9 @@ its connection with an update that matches no row.
 
 If a step fails on a new connection too, the address still leads to the old server. No connection is then discarded for
 2 s, and later for up to 8 s.
+
+A *step* is a workflow's call that writes to the application's database. A *poll* is a node's regular read of a table
+there. The refused writes are remembered for each database, and `recent_refusals` tells the node about them.
 """
 
 from __future__ import annotations
@@ -105,6 +108,7 @@ def note_failed_step(database: Database) -> None:
     """Record that an attempt has failed because its connection was read-only."""
     refusals, now = _refusals.setdefault(database.name, _Refusals()), time.monotonic()
     refusals.last_at = refusals.step_failed_at = now
+    # Start the next, longer delay, unless one is still running.
     if now >= refusals.discard_at:
         refusals.delay_s = next_delay_s(refusals.delay_s)
         refusals.discard_at = now + refusals.delay_s
@@ -132,6 +136,7 @@ def refuses_writes(database: Database, which: str) -> bool:
     """
     try:
         with discarded_if_read_only(database):
+            # The text becomes "UPDATE {outbox} ...", for example, and `execute` fills in the table's real name.
             database.execute(f"UPDATE {{{which}}} SET run_id = run_id WHERE 0 = 1")
     except Exception as error:
         return is_read_only(error)
@@ -147,6 +152,7 @@ def may_be_former_primary(database: Database, which: str) -> bool:
     if database.vendor not in _MAY_BE_READ_ONLY:
         return False
     with suppress(Exception), database.autocommit():  # The poll reports errors.
+        # The server says that it accepts writes. That leaves the second sign, which is checked only on PostgreSQL.
         if not database.execute(_MAY_BE_READ_ONLY[database.vendor]).rows[0][0]:
             note_write(database)
             return database.vendor == POSTGRESQL and lacks_standby(database)

@@ -6,6 +6,9 @@ The base class, `BackupSeries`, names the backups and deletes old ones. For each
 A crash or a full disk must not leave half a file that looks like the newest backup. So a file ends in ``.partial``
 until it has been synced, read back and checked. A growing partial file also shows the other nodes that a backup is
 being written.
+
+A node's data may be on the same disk, so backups must not fill it. `start` deletes old backups to make room, and
+`write` fails rather than use the disk's last free space (`_room`).
 """
 
 from __future__ import annotations
@@ -73,7 +76,7 @@ class BackupFolder(BackupSeries):
                 self._delete_now(each)
         # `_files` lists this cluster's finished backups.
         backups = sizes_of(self._files())
-        # These are the sizes in bytes, oldest first.
+        # ``older`` and ``last`` are sizes in bytes. Without any backup, ``last`` is 0.
         *older, last = [*backups.values()] or [0]
         # The new backup will be about as large as the last. If it would not fit even without all older ones, fail
         # before deleting any. The last one always stays.
@@ -117,7 +120,8 @@ class BackupFolder(BackupSeries):
                 errno.ENOTSUP,
             ):
                 raise
-        # `delete_old` may delete outdated backups only up to this name, which is that of the last one that was checked.
+        # The base class's `delete_old` thins out the backups only up to this name, so that a newer one that nobody has
+        # checked yet cannot displace a good one.
         self._checked = backup.name
 
     def discard(self) -> None:
@@ -129,7 +133,7 @@ class BackupFolder(BackupSeries):
             self._delete_now(path)
 
     def _delete_now(self, file: Place) -> None:
-        """Delete a file, or else leave it to `delete_old`, which reports the error."""
+        """Delete a file. If that fails, the base class's `delete_old` tries again later, and reports the error."""
         try:
             file.unlink(missing_ok=True)
         except OSError:

@@ -98,6 +98,8 @@ def refuse_by_receipts(store: NodeStore, data: str, receipts: Sequence[tuple[str
         for receiver, at in receipts
         if split_receiver(receiver)[0].removesuffix(MIGRATED) == cluster
     ]
+    # ``own`` has the times of this cluster's receipts. Each is the time of some log entry, so an up-to-date folder has
+    # an entry that is at least as late.
     if own and max(own) > max(_last_time(store.group(each)) for each in store.groups()):
         at = instant_of(max(own)).isoformat(timespec="seconds")
         raise UsageError(
@@ -130,7 +132,7 @@ def _covered_name(data: str) -> str:
 
 
 def _group_headers(backup: Place, on_progress: Callable[[], None]) -> list[GroupHeader]:
-    """Return the last log entry of each group in a backup."""
+    """Return a header for each Raft group in a backup: its id, and the index and term of its last entry there."""
     headers = []
     with backup.open("rb") as source:
         for header, chunks in BackupReader(source, str(backup)).groups():
@@ -149,4 +151,5 @@ def _is_behind(store: NodeStore, header: GroupHeader) -> bool:
     group = store.group(header.group)
     _hard_state, conf = group.initial_state()
     is_voter = identity.node in conf.voters
+    # A log lacks the entry if it ends before that index, or has another term there.
     return is_voter and lacks_entry(group, header.index, header.term)

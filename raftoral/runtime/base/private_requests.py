@@ -10,8 +10,10 @@ as reused, with `RunConflict`.
 
 Only a node with the key can tell that both are the same. It computes the plain digest, and asks a member of the group
 for the result that is stored under it. It asks by a call between nodes, and not by a command in the log: whoever reads
-the disk could test guesses of the reason against a plain digest. The later methods do the same for starts, updates,
-callbacks and approvals.
+the disk could test guesses of the reason against a plain digest.
+
+Starts, updates, and the results of callbacks and approvals can be repeated in the same way. For those, `input_hash`,
+`has_update` and `has_ended` only look up the stored digests, and their callers handle the repetition.
 """
 
 from __future__ import annotations
@@ -86,6 +88,7 @@ class PrivateRequests:
         try:
             return await self._routing.propose(group, stored.encode())
         except RunConflict:
+            # As in `propose_for_run`, the conflict may only mean that this request was first sent unencrypted.
             key = keyspace.schedule_requests_key(command.schedule)
             if stored is command or not (
                 result := await self._result_of_plain(group, key, command)
@@ -172,6 +175,8 @@ class PrivateRequests:
         Both are steps that wait for a result from outside. ``address`` is the callback's token without its secret, or
         the tag that identifies the approval.
         """
+        # `covers_all` is false if the cluster is not encrypted, or while an upgrade keeps it from encrypting the
+        # retries of plain runs.
         if not self._routing.encryption.covers_all:
             return False
         group = await self._routing.find_group(run_id)

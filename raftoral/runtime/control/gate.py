@@ -11,7 +11,11 @@ closed: an operator first sends the lost requests again, and then runs `raftoral
 - rows from before the restore that the application's *outbox*, a table of starts and signals, delivers again;
 - a start that only joins an existing run.
 
-Group 0, which is on every node, stores whether the cluster is closed (`raftoral.machines.cluster.reopening`).
+Reopening has a second effect. A cluster does not deliver an outbox whose rows another cluster has received: that outbox
+is *held*. `Gate.reopen` releases it, and `closed_warnings` reports both conditions.
+
+Group 0, the Raft group with the cluster's metadata, is on every node. It stores whether the cluster is closed
+(`raftoral.machines.cluster.reopening`).
 """
 
 from __future__ import annotations
@@ -96,6 +100,7 @@ class Gate:
 
     async def _only_joins(self, op: Operation[Any]) -> bool:
         """Return whether ``op`` is the start of an existing run, which a service may send at each of its own starts."""
+        # With the policy `JOIN`, a start whose id is in use returns that run instead of starting another.
         if not isinstance(op, runs.Start) or not op.id or op.policy != JOIN:
             return False
         # Find out whether the run exists. The receipt for an id has a `lineage`, the identity of its run, only if there
@@ -108,6 +113,7 @@ class Gate:
         This also releases each *held* outbox: one that is not delivered because another cluster has received its rows.
         """
         await self._routing.barrier(MANAGEMENT)
+        # There is nothing to do unless the cluster is closed, or an outbox is held.
         if not closed_warnings(self._routing.topology):
             return False
         await self._routing.propose(MANAGEMENT, Reopen().encode())

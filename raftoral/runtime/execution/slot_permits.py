@@ -12,6 +12,8 @@ the run can be dropped from memory. A `SlotPermit` passes through three states i
     waiting   It waits for a slot, oldest step first.
     granted   The step may be attempted. `release` frees the slot and the queue's permit.
 
+A run holds only the `SlotPermit`. So that passes `report_start`, `report_end` and `delay_key` on to the queue's permit.
+
 Subclasses decide when there is a slot: `remote.backlogs` for workers, and `driver.pool_lines` for this node's threads
 and processes.
 """
@@ -68,6 +70,7 @@ class Line:
 
     def oldest(self) -> int:
         """Return when the oldest of the steps that are ``waiting`` was requested."""
+        # `[0][2]` is the slot permit of the heap's oldest entry. Drop the ones that `leave` has left there.
         while self._heap[0][2].is_released:
             heapq.heappop(self._heap)
         since, _, _ = self._heap[0]
@@ -120,6 +123,7 @@ class SlotPermit:
 
     def request(self, permit: Permit | None) -> None:
         """Start to wait. ``permit`` must have been requested with `on_permit` as its callback."""
+        # Every step starts as queued. One without a queue moves on at once, and any other in `on_permit`.
         self.permit, self.backlog.queued[self] = permit, None
         if permit is None:
             self.enter()

@@ -7,6 +7,9 @@ activities.
 `asyncio.run_coroutine_threadsafe` would wake the other loop for each item. That takes system calls, each of which
 yields the GIL to the other thread, and costs more than the rest of a short step. So items that are sent at about the
 same time share one wake-up.
+
+A `LoopQueue` offers three ways to add an item. `send` wakes the receiver at once. `send_deferred` does so after the
+sender's current loop iteration, so that all items of that iteration travel together. `put` never does.
 """
 
 from __future__ import annotations
@@ -98,9 +101,12 @@ class Bridge:
     async def call(self, work: Coroutine[Any, Any, T]) -> T:
         """Run ``work`` on the node's loop and return its result. Cancelling this call cancels ``work``."""
         caller = asyncio.get_running_loop()
+        # A call travels through ``requests`` to `_start`, on the node's loop. When its task has ended, `_Call.ended`
+        # sends the outcome through ``responses`` to `_respond`, on the caller's loop.
         requests, responses = self._queues.get(caller) or self._open(caller)
         call = _Call(work, caller.create_future(), responses)
         if not requests.send_deferred(call, caller):
+            # The node's loop is closed. Close the coroutine, or Python would warn that it was never awaited.
             work.close()
             raise NodeStopped("this node is not running")
         try:

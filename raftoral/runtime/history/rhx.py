@@ -2,12 +2,14 @@
 
 A file is one record: the string ``rhx``, the format number, then the fields of a `HistoryView` in order. A later
 release may append fields with defaults, and still reads files without them. If the run has descendants, their
-histories follow in one more field. A test saves the run's earlier generations there, under the run's own id.
+histories follow in one more field. A run that was retried or has continued as new has earlier histories, its
+*generations*. Raftoral's test engine saves those in the same field, under the run's own id.
+
 Reading verifies the digest, which detects a damaged file.
 
 The token of a callback lets its holder complete a step, so tokens are stored without their secrets
-(`history.without_secrets`). Every occurrence is changed in the same way, so the history still replays unless the
-workflow slices or hashes a token.
+(`raftoral.replay.history.without_secrets`, which this module does not call). Every occurrence is changed in the same
+way, so the history still replays unless the workflow slices or hashes a token.
 """
 
 from __future__ import annotations
@@ -67,6 +69,7 @@ def with_children(view: HistoryView, fetch: Callable[[str], HistoryView | None])
 def with_below(view: HistoryView, below: list[HistoryView]) -> HistoryView:
     """Return a history together with others; see `Export`."""
     values = {each.name: getattr(view, each.name) for each in fields(HistoryView)}
+    # Without other histories, the view stays a plain `HistoryView`.
     return Export(**values, below=below) if below else view
 
 
@@ -158,6 +161,7 @@ def _read_descendants(records: list[Any]) -> Iterator[HistoryView]:
         if not isinstance(values, list):
             raise CorruptionError("the export is damaged: a child has no history")
         view = _decode_view(values)
+        # ``code`` is the first history of this version, the one in which `write_rhx` has kept the source.
         code = first.setdefault((view.name, view.version), view)
         yield replace(view, source=code.source, ir=code.ir)
 

@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 
 log = OwnLogger("raftoral.migration")
 
+# The converted state is written to the draft whenever this many keys, or this many bytes, have been collected.
 BATCH_KEYS: Final = 2_000
 BATCH_BYTES: Final = 1024 * 1024
 LOG_EVERY_S: Final = 5.0
@@ -52,6 +53,7 @@ def migrate(path: str, claim: Claim, report: Callable[[str], None] = lambda _: N
     """
     folder = Path(path)
     try:
+        # If an earlier start has committed its draft, only the last step is left.
         if not legacy.is_committed(folder):
             log.warning("%s was written by release 0.1.0; migrating it", path)
             try:
@@ -132,6 +134,8 @@ def _copy_group(old: GroupStore, node: NodeStore, progress: _Progress) -> None:
     if old.applied:  # Otherwise this member is still waiting for its first snapshot.
         # Start the new log where the old applied state ends. A store's `machine` is that state, as keys and values.
         new.bootstrap(old.snapshot().meta)
+        # Group 0 has the cluster's metadata, and every other group has runs. Each converter yields the new keys and
+        # values.
         convert = state.convert_management if old.group == MANAGEMENT else state.convert_execution
         size = 0
         for key, value in convert(old.machine):
@@ -159,5 +163,6 @@ def _wrap_as_legacy(entry: Entry) -> Entry:
     if entry.kind is EntryKind.CONF or not entry.data:
         return entry
     _, command = split_timestamp(entry.data)
+    # An entry's data is its timestamp and then its command, so these are the timestamp's bytes.
     stamp = entry.data[: len(entry.data) - len(command)]
     return entry._replace(data=stamp + Legacy(command).encode())

@@ -110,6 +110,8 @@ class AlertPasses:
         registered = offers.workflows_of_nodes(topology)
         if registered.get(self._routing.node) is None:
             return  # This node was started without the application, so it cannot tell what a release has removed.
+        # Remove each name that any node has registered. A task is started only for the names that have newly become
+        # orphans.
         orphans = deployed.difference(*filter(None, registered.values()))
         for name in sorted(orphans - self._orphans):
             self._spawn(self._end_orphans(name))
@@ -160,6 +162,7 @@ class AlertPasses:
 
     async def _pass(self, watch: Watch) -> None:
         """Compare the causes with the open alerts once, and signal the runs of the alerts that have news."""
+        # ``view`` lists the present causes. ``statuses`` has the open alerts: the status of each one's run, by its id.
         view, statuses = await self._attention(watch), await self._open_runs(watch.prefix)
         now = round(asyncio.get_running_loop().time() * 1_000)
 
@@ -181,6 +184,8 @@ class AlertPasses:
     async def _attention(self, watch: Watch) -> AttentionView:
         """Return the causes that `raftoral attention` lists, with activities that lack a worker and damaged runs."""
         view = await self._services.counts.attention(watch.selection)
+        # `unserved_steps` counts, by activity, the steps that no worker is there to run. These two kinds of cause
+        # belong to no single workflow, so most of their fields are empty.
         others = [
             CauseView(
                 NO_WORKER,
@@ -254,6 +259,7 @@ class AlertPasses:
         terminate = self._services.requests.terminate
         while True:
             await asyncio.sleep(ORPHANED_S)
+            # The declaration has come back meanwhile, for example because a starting node has registered it.
             if name not in self._orphans:
                 return
             # After an error, and while the cluster is closed, the loop tries again.

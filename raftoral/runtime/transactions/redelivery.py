@@ -11,6 +11,9 @@ So such timers wait until each outbox has had one *pass*, a delivery of all its 
   0, the Raft group with the cluster's own state, records for each the id of the cluster to which it was last
   delivered. A restore changes the cluster's id, so an outbox has had its pass once its record has the new id.
 
+There is a second, short wait. A restored cluster is *closed* until an operator reopens it, and timers then wait for
+another `REOPENING_S`.
+
 After `WAIT_S`, the waiting runs are blocked until an operator decides; see `raftoral.owner.outbox_timers`.
 """
 
@@ -47,6 +50,7 @@ class Redelivery:
     def __init__(self, databases: int) -> None:
         self._has_started = False
         """Whether a timer has waited, which starts the count of `WAIT_S`."""
+        # Set once `WAIT_S` have passed since then.
         self._has_waited_long = False
         self._is_given_up = False
         """Whether an operator has decided not to wait for the outboxes of workers."""
@@ -74,6 +78,8 @@ class Redelivery:
         # replica of group 0 (`topology`) at its start.
         if self._routing is not None and not worker_outboxes.clusters(self._routing.topology):
             self._routing = None
+        # All databases have reported, no wait for the workers' outboxes is still to be started, and the pause after a
+        # reopening is over.
         return self._remaining <= 0 and self._routing is None and not self._is_reopening
 
     @property
@@ -102,6 +108,7 @@ class Redelivery:
         assert formed is not None, "only a cluster has runs"
         cluster, _ = formed
 
+        # The outboxes whose last pass was for another cluster id, such as the one from before the restore.
         def awaited() -> list[bytes]:
             recorded = worker_outboxes.clusters(routing.topology)
             return [digest for digest, last in recorded.items() if last != cluster]

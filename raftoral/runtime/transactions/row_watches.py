@@ -10,6 +10,9 @@ meet:
     the report   names the runs that seem to lack a row (`suspect`), and later clears the others (`finish`)
     the guard    has the rows of a named run looked up before its next step
 
+Here *the report* is the background task in `loss_report`, and *the guard* is `row_guard`. Each step is described by a
+`Committed`, which has the key of its row.
+
 Call all methods on the node's loop. The report does so through a helper that passes each method the node's `Routing`,
 its access to the groups. That is why some methods are async, or take that argument without using it.
 """
@@ -66,6 +69,8 @@ class RowWatch:
         """The runs that lack a row, or are suspected of it."""
         self.damaged: dict[str, DamagedRunView] = {}
         """What `raftoral show` says of each run that is known to have lost a step, by id. The report sets it."""
+        # A group is loaded when this node gets its stored state, whose steps have not passed through `new`. The token
+        # only tells one load from the next; see `finish`.
         self.unscanned: dict[GroupId, object] = {}
         """The groups whose stored histories have not been compared yet, each with a token of its last load."""
         self.new: deque[Committed] = deque(maxlen=NEW_STEPS_MAX)
@@ -75,6 +80,7 @@ class RowWatch:
 
     def suspects(self, run_id: RunId) -> bool:
         """Return whether a run or one of its descendants is `named`."""
+        # A descendant's id starts with that of its ancestor and a slash.
         return run_id in self.named or any(each.startswith(f"{run_id}/") for each in self.named)
 
     def candidates(self, steps: Iterable[Committed]) -> list[Committed]:

@@ -68,6 +68,7 @@ class MemoryUse(NamedTuple):
     size: int
 
 
+# A run that has been weighed, the cache that holds it, and the source line at which it waited then.
 class _Weighed(NamedTuple):
     cached: CachedRun
     cache: Cache
@@ -123,6 +124,8 @@ class CacheBudget:
         self._runs[cached.id] = _Weighed(cached, cache, replay.where())
         self.changed.pop(cached.id, None)
         version = run.name, run.version
+        # One large run marks its version as large for good. The executor reads `small_versions` to decide whether a run
+        # may be weighed later, by `tick`.
         if size > SMALL_BYTES:
             self._large_versions.add(version)
             self.small_versions.discard(version)
@@ -141,6 +144,7 @@ class CacheBudget:
     def tick(self) -> None:
         """Weigh the changed runs that have become idle, for one time slice."""
         now = self._guard.clock()
+        # Look at each changed run at most once. One that was used too recently goes to the back, for a later tick.
         for _ in range(len(self.changed)):
             run_id, cache = self.changed.popitem(last=False)
             if (cached := cache.cached.get(run_id)) is None:
@@ -165,6 +169,7 @@ class CacheBudget:
 
         def worth(each: _Weighed) -> float:
             """Return the value of keeping a run: high if it is slow to replay, small, and recently used."""
+            # Seconds of replay saved per byte, divided by the idle time. The 1 keeps that divisor above zero.
             return replay_seconds(each.cached) / each.cached.size / (now - each.cached.used_at + 1)
 
         for each in sorted(self._runs.values(), key=worth):

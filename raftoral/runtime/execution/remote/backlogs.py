@@ -8,7 +8,10 @@ count the same slots, so a job may still have to wait.
 
 A *taker* is a worker, or a node that acts as one, and a `Session` is its connection with this node. There is one
 backlog for each `Shape`, an activity with the form of its arguments, since during a release not every taker accepts
-every call. `dispatcher` matches backlogs with sessions.
+every call. The *dispatcher* (`raftoral.runtime.execution.remote.dispatcher`) matches backlogs with sessions.
+
+A step may also be in a *queue*, a named limit such as a rate. It then passes that first, and only then waits for a
+slot.
 """
 
 from __future__ import annotations
@@ -99,7 +102,8 @@ class Backlog(Line):
 
         This is called when the set of processes that have the activity has changed.
         """
-        # Those that wait for their queue's limits, and those that wait for a slot.
+        # Go through the steps that wait for their queue's limits, and those that wait for a slot. The heap may still
+        # hold permits that were released. False tells a run that its step has lost its place.
         for slot_permit in [*self.queued, *(waiting for _, _, waiting in self._heap)]:
             if not slot_permit.is_released:
                 slot_permit.release()
@@ -131,10 +135,12 @@ class TakerPermit(SlotPermit):
         there.
         """
         earlier, self.session = self.session, session
+        # `slot_permits` counts a session's occupied slots, by pool. Take one from the old session, and add one to the
+        # new.
         for each, change in (earlier, -1), (session, 1):
             if each is not None:
                 each.slot_permits[each.pool_of(self.backlog.shape)] += change
-        # A slot has become free.
+        # The permit has left a session, whose slot another step may now get.
         if earlier not in (None, session):
             self.backlog.on_change()
 
