@@ -311,7 +311,8 @@ def acknowledge(context: CommandContext, command: commands.MessagesDone) -> list
         match message:
             case None:
                 continue
-            # `close` was called while this start was pending, and has left its policy in `then`.
+            # `then` has the policy of a close that must follow this start: `close` was called while the start was
+            # pending, or the start of a closed child was posted again.
             case Begin(run_id, parent, then=then) if then:
                 # That close is outdated if the parent was retried meanwhile, and wants the child again.
                 if not _is_requested_again(context.txn, parent, run_id):

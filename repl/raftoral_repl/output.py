@@ -261,7 +261,8 @@ def describe_ending(history: History) -> Iterator[Line]:
     if history.controls.is_delayed:
         return
     yield from _describe_fork_notes(history)
-    # What follows is about the newest generation. If the history goes on in later ones, first say how this one ended.
+    # The outcome below is that of the newest generation. If the history goes on in later ones, first say how this one
+    # ended, unless the run is local.
     if NEXT in history.children and history.has_continued and not history.is_local:
         yield Line(
             f"the end of generation {history.started.generation}: {trace.describe(-1)}", "note"
