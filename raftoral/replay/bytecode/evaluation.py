@@ -288,7 +288,7 @@ class Evaluator:
                 if _Effect.INSTANT not in effects or self._finds_all:
                     continue
             # After a caught exception, such as a step's, the generator can end without the waits that would follow.
-            if n in function.catches or (n in function.exits and self.may_suppress(scope)):
+            if n in function.catches or (n in function.exits and self._may_suppress(scope)):
                 found[n] = {_Effect.STEP}
             previous = function.previous.get(n, ())
             # The walk has come back to where the generator is now, without meeting a wait.
@@ -297,7 +297,18 @@ class Evaluator:
             seen |= earlier
         return found, may_pass
 
-    def may_suppress(self, scope: Scope) -> bool:
+    def has_suppressing_manager(self, scope: Scope) -> bool:
+        """Return whether a function has a `with` whose ``__exit__`` is known to be able to return true."""
+        for each in self._all(scope.function.managers, scope):
+            kind = each.kind if type(each) is _Instance else type(each)
+            leave = getattr_static(kind, "__exit__", None)
+            if type(leave) is FunctionType and not _is_ours(kind.__module__):
+                results = Scope(leave.__code__, leave.__globals__, {}).function.returns.values()
+                if any(type(it) is not Constant or it.value for it in results):
+                    return True
+        return False
+
+    def _may_suppress(self, scope: Scope) -> bool:
         """Return whether a `with` in a function may swallow an exception. Our own managers, such as `scope`, do not."""
         # A call of one of our functions has the value `STEP`.
         return any(each is not _Effect.STEP for each in self._all(scope.function.managers, scope))

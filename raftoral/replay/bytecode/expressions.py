@@ -140,6 +140,8 @@ _WITHOUT_RESULT: Final = (
     # These do leave a value, but their operand can stand for it: a list for its iterator, for example.
     *("GET_ITER", "GET_YIELD_FROM_ITER", "FORMAT_SIMPLE", "MAKE_FUNCTION", "LOAD_FAST_AND_CLEAR"),
 )  # fmt: skip
+# The tests of `except` and `except*`, each with its distance from the clause's body.
+_MATCHES: Final = {"CHECK_EXC_MATCH": 2, "CHECK_EG_MATCH": 3}
 _ADDING_METHODS: Final = frozenset({"append", "add", "insert", "setdefault"})
 _EXTENDING_METHODS: Final = frozenset({"extend", "update"})
 
@@ -217,20 +219,16 @@ class Function:
 
         ``except Cancelled`` does not count: it runs only when the branch has lost.
         """
-        for n in self.reachable(start, with_handlers=True):
-            opname = self._all[n].opname
-            is_match = opname in ("CHECK_EXC_MATCH", "CHECK_EG_MATCH")
-            is_bare = opname == "POP_TOP" and n - 1 in self.catches
-            if is_bare or (may_suppress and n in self.exits):
-                body = n
-            elif is_match and self._all[n - 1].argval != "Cancelled":
-                # A match is followed by the jump to the next clause, and then by the clause's own body.
-                body = n + 2
-            else:
-                continue
-            if not self.reachable(body, with_handlers=False).isdisjoint(self.returns):
-                return True
-        return False
+        # Where the body of each clause starts. Its test is followed by the jump to the next clause.
+        cancelled, bodies = set[int](), {*self.exits} if may_suppress else set[int]()
+        for n, each in enumerate(self._all):
+            if each.opname in _MATCHES:
+                is_cancelled = self._all[n - 1].argval == "Cancelled"
+                (cancelled if is_cancelled else bodies).add(n + _MATCHES[each.opname])
+            elif each.opname == "POP_TOP" and n - 1 in self.catches:
+                bodies.add(n)  # A bare `except`.
+        ahead = bodies & self._walk(start, with_handlers=True, stops=cancelled)
+        return any(self.returns.keys() & self.reachable(n, with_handlers=False) for n in ahead)
 
     def instructions_after(self, start: int) -> list[dis.Instruction]:
         """Return the `reachable` instructions themselves, with those of exception handlers."""

@@ -7,7 +7,7 @@ import contextlib
 import enum
 import functools
 import operator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 
 import pytest
@@ -401,7 +401,7 @@ def one_note():
 
 def typed_notes():
     try:
-        with scope("notes"):
+        with scope("notes"), nullcontext():
             while True:
                 yield from one_note()
     except Cancelled:
