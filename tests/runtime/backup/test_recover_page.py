@@ -264,7 +264,9 @@ class Site:
         until(lambda: {*first.run(list_parked).split()} >= {*paid, *unpaid})
         steps = rows_of("the step")
         for order in paid + unpaid:
-            (command,) = commands_of(steps["was done" if self.charges()[order] else "was not done"])
+            *_, command = commands_of(
+                steps["was done" if self.charges()[order] else "was not done"]
+            )
             first.run(command.replace("RUN", order))
 
     def check(self):
