@@ -2,6 +2,7 @@
 
 import re
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -466,7 +467,9 @@ def test_a_run_that_the_node_or_mocks_cannot_replay_is_opened(start, monkeypatch
     monkeypatch.setattr("raftoral.runtime.history.replays.RESPONSE_TIMEOUT_S", 0)
     monkeypatch.setattr(
         "raftoral_repl.recording.generate._try_variant",
-        lambda *arguments: arguments[-1].append((0, "it differs")),
+        lambda *arguments: arguments[-1].append(
+            SimpleNamespace(outcomes=0, description="it differs")
+        ),
     )
     entered = 'continue\nrecord-test "t"\nexport a.rhx\n'
     said = follow(

@@ -68,9 +68,9 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
 
 def declared() -> dict[str, set[str]]:
     """Return the scopes of each operation as the reference has them."""
-    rows = re.findall(
-        r"^\| ([a-z ]+) \| (`.*`) \|$", (DOCS / "reference" / "access.md").read_text(), re.MULTILINE
-    )
+    page = (DOCS / "reference" / "access.md").read_text()
+    table = page.partition("| scopes | operations |")[2].partition("\n\n")[0]
+    rows = re.findall(r"^\| ([a-z ]+) \| (`.*`) \|$", table, re.MULTILINE)
     return {
         name: {*scopes.split()} - {"and", "none"}
         for scopes, names in rows
