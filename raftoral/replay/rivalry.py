@@ -231,19 +231,25 @@ def _ahead_in(join: Join) -> set[Inlet]:
     if len(busy) < len(join.branches):
         return failing  # A branch already waits for a timer, or for a message that has not come.
     # The inlets of each branch that cannot end without a message. One of those branches can stand for the group.
-    needed = tuple((*its,) for each, its in ahead if _needs_message(each))
+    needed = tuple((*its,) for each, its in ahead if _needs_message(each, join))
     inlets = needed[0] if needed else [inlet for _, its in ahead for inlet in its]
     return failing | {each._replace(beside=(*each.beside, *needed[1:])) for each in inlets}
 
 
-def _needs_message(branch: Branch) -> bool:
-    """Return whether a branch surely cannot end without a message that it has yet to read."""
-    join = branch.blocked
-    if isinstance(join, SignalWait | UpdateWait | CallbackWait) or _outlook(branch).needs_message:
+def _needs_message(branch: Branch, group: Join) -> bool:
+    """Return whether a branch of ``group`` surely cannot end without a message that it has yet to read."""
+    blocked = branch.blocked
+    if isinstance(blocked, SignalWait | UpdateWait | CallbackWait):
         return True
-    if not isinstance(join, Join) or join.stopping or join.started < join.size:
+    # If the group tolerates failures, the failure of the present step may end the branch before its wait.
+    if group.plan.mode == BATCH:
         return False
-    return (all if _is_contest(join) else any)(map(_needs_message, join.branches.values()))
+    if _outlook(branch).needs_message:
+        return True
+    if not isinstance(blocked, Join) or blocked.stopping or blocked.started < blocked.size:
+        return False
+    needs = (_needs_message(each, blocked) for each in blocked.branches.values())
+    return all(needs) if _is_contest(blocked) else any(needs)
 
 
 def _deciding(branch: Branch) -> Messages:

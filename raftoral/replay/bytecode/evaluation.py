@@ -36,6 +36,7 @@ tested with `type` and ``is``, and read through `raftoral.introspection`, whose 
 from __future__ import annotations
 
 import builtins
+import decimal
 import re
 import sys
 from abc import ABCMeta
@@ -52,9 +53,17 @@ from inspect import (
 )
 from itertools import product
 from math import prod
-from types import CodeType, FunctionType, GeneratorType, MethodType, ModuleType
+from types import (
+    CodeType,
+    FunctionType,
+    GeneratorType,
+    MethodDescriptorType,
+    MethodType,
+    ModuleType,
+)
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from raftoral.errors import Cancelled
 from raftoral.introspection import is_proxy, read_global, read_member, stored_attribute
 from raftoral.replay.bytecode.expressions import (
     ANYTHING,
@@ -297,21 +306,29 @@ class Evaluator:
             seen |= earlier
         return found, may_pass
 
-    def has_suppressing_manager(self, scope: Scope) -> bool:
-        """Return whether a function has a `with` whose ``__exit__`` is known to be able to return true."""
-        for each in self._all(scope.function.managers, scope):
-            kind = each.kind if type(each) is _Instance else type(each)
-            leave = getattr_static(kind, "__exit__", None)
-            if type(leave) is FunctionType and not _is_ours(kind.__module__):
-                results = Scope(leave.__code__, leave.__globals__, {}).function.returns.values()
-                if any(type(it) is not Constant or it.value for it in results):
-                    return True
-        return False
+    def may_return_after_error(self, scope: Scope) -> bool:
+        """Return whether a function can return from an `except`, or after a `with` has swallowed an error."""
+
+        def is_cancelled(caught: Expression) -> bool:
+            # `except Cancelled` runs only when the branch has lost already.
+            classes = self._values(caught, scope)
+            return bool(classes) and all(each is Cancelled for each in classes)
+
+        may_suppress = self._may_suppress(scope)
+        return scope.function.may_return_after_error(
+            scope.start, is_cancelled, may_suppress=may_suppress
+        )
 
     def _may_suppress(self, scope: Scope) -> bool:
-        """Return whether a `with` in a function may swallow an exception. Our own managers, such as `scope`, do not."""
-        # A call of one of our functions has the value `STEP`.
-        return any(each is not _Effect.STEP for each in self._all(scope.function.managers, scope))
+        """Return whether a `with` in a function may swallow an exception. One that cannot be followed may."""
+        for manager in scope.function.managers:
+            # This function is written in C, so its result is unknown, but workflows that handle money often use it.
+            callees = self._values(manager.callee, scope) if isinstance(manager, Call) else []
+            if callees and all(each is decimal.localcontext for each in callees):
+                continue
+            if not all(map(_passes_errors_on, self._values(manager, scope))):
+                return True
+        return False
 
     def _yielded(self, scope: Scope, n: int) -> set[Inlet | _Effect]:
         # Our own generators, such as a saga's, wait for a message only in the application's code that they call.
@@ -491,10 +508,14 @@ class Evaluator:
     def _call_method(self, receiver: Any, name: str, call: Call, scope: Scope) -> Iterable[Any]:
         kind = type(receiver)
         if kind is Inlet or kind is _Effect or issubclass(kind, Effect):
-            # An option such as `.timeout()` does not change which message is awaited. After `.enough(2)`, a `Parallel`
-            # can end without some of its branches, so an inlet no longer depends on the others (`_alone`).
             effects = self._effect(receiver)
-            return [_alone(each) if name == "enough" else each for each in effects]
+            # After `.enough(2)`, a `Parallel` can end without some of its branches. After `.tolerate()`, a failed step
+            # can end a branch before its wait. So an inlet no longer depends on the others (`_alone`), and the group
+            # may need no message at all.
+            if name in ("enough", "tolerate"):
+                return [*map(_alone, effects), _Effect.STEP]
+            # Any other option, such as `.timeout()`, does not change which message is awaited.
+            return effects
         # `Pending` is the handle of a callback that is open already, so its result may have arrived.
         if kind is waits.Pending and name == "wait":
             return [Inlet(CALLBACK, receiver.path)]
@@ -616,6 +637,20 @@ def inlet_of_effect(effect: waits.ReceiveSignal[Any] | waits.Update[Any]) -> Inl
     if isinstance(effect, waits.ReceiveSignal):
         return Inlet(SIGNAL, effect.name, effect.outbox)
     return Inlet(UPDATE, effect.name)
+
+
+def _passes_errors_on(manager: Any) -> bool:
+    """Return whether a context manager is known never to swallow an exception."""
+    # That is the value of a call of one of our own functions, such as `scope`.
+    if manager is _Effect.STEP:
+        return True
+    kind = manager.kind if type(manager) is _Instance else type(manager)
+    leave = getattr_static(kind, "__exit__", None)
+    if type(leave) is not FunctionType:
+        # Those that are written in C, such as a lock's, only release something. An unknown value has no such method.
+        return type(leave) is MethodDescriptorType
+    results = function_of(leave.__code__).returns.values()
+    return _is_ours(kind.__module__) or all(type(it) is Constant and not it.value for it in results)
 
 
 def _standard_call(callee: Any, call: Call) -> Display | Call | None:

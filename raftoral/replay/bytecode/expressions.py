@@ -20,7 +20,7 @@ from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Iterable
+    from collections.abc import Callable, Container, Iterable
     from types import CodeType
 
 
@@ -214,21 +214,32 @@ class Function:
             self._reachable[start, with_handlers] = self._walk(start, with_handlers, stops=())
         return self._reachable[start, with_handlers]
 
-    def may_return_after_error(self, start: int, *, may_suppress: bool) -> bool:
+    def may_return_after_error(
+        self, start: int, is_ignored: Callable[[Expression], bool], *, may_suppress: bool
+    ) -> bool:
         """Return whether an `except` that can come after ``start`` leads to a return; with ``may_suppress``, a `with`.
 
-        ``except Cancelled`` does not count: it runs only when the branch has lost.
+        A clause does not count if the expression for its class ``is_ignored``.
         """
         # Where the body of each clause starts. Its test is followed by the jump to the next clause.
-        cancelled, bodies = set[int](), {*self.exits} if may_suppress else set[int]()
+        ignored, bodies = set[int](), {*self.exits} if may_suppress else set[int]()
         for n, each in enumerate(self._all):
             if each.opname in _MATCHES:
-                is_cancelled = self._all[n - 1].argval == "Cancelled"
-                (cancelled if is_cancelled else bodies).add(n + _MATCHES[each.opname])
+                clauses = ignored if is_ignored(self._dotted_name(n - 1)) else bodies
+                clauses.add(n + _MATCHES[each.opname])
             elif each.opname == "POP_TOP" and n - 1 in self.catches:
                 bodies.add(n)  # A bare `except`.
-        ahead = bodies & self._walk(start, with_handlers=True, stops=cancelled)
+        ahead = bodies & self._walk(start, with_handlers=True, stops=ignored)
         return any(self.returns.keys() & self.reachable(n, with_handlers=False) for n in ahead)
+
+    def _dotted_name(self, n: int) -> Expression:
+        """Return the expression that ends with an instruction, if it is a name such as ``shop.Declined``."""
+        each = self._all[n]
+        if each.opname == "LOAD_ATTR":
+            return Attribute(self._dotted_name(n - 1), each.argval)
+        if each.opname == "LOAD_DEREF":
+            return Variable(each.argval)
+        return Global(each.argval) if each.opname == "LOAD_GLOBAL" else ANYTHING
 
     def instructions_after(self, start: int) -> list[dis.Instruction]:
         """Return the `reachable` instructions themselves, with those of exception handlers."""

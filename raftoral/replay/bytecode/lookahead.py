@@ -96,10 +96,8 @@ def _may_return_after_error(scopes: list[Scope]) -> bool:
     """Return whether some frame can return from a handler, and all its callers can then return too."""
     evaluator = Evaluator()
     for scope in reversed(scopes):
-        function, may_suppress = scope.function, evaluator.has_suppressing_manager(scope)
-        if not scope.is_ours and function.may_return_after_error(
-            scope.start, may_suppress=may_suppress
-        ):
+        function = scope.function
+        if not scope.is_ours and evaluator.may_return_after_error(scope):
             return True
         # This frame loops forever, whatever the helpers inside it return.
         if function.reachable(scope.start, with_handlers=False).isdisjoint(function.returns):

@@ -4,6 +4,7 @@
 
 import asyncio
 import contextlib
+import decimal
 import enum
 import functools
 import operator
@@ -206,6 +207,10 @@ def later(flow):
     yield from flow
 
 
+class Declined(Exception):
+    pass
+
+
 def withdrawable():
     yield from Race(None, ReceiveSignal("withdraw"), ship())
 
@@ -215,7 +220,38 @@ def then_ship():
     yield from ship()
 
 
+@activity(raises=[Declined])
+async def decline():
+    await asyncio.sleep(20)
+    raise Declined
+
+
+def confirm_if_paid():
+    yield from Compute("pay", decline).best_effort()
+    yield from ReceiveSignal("confirm")
+
+
+def tolerant():
+    yield from Parallel(None, remind_then("withdraw"), confirm_if_paid()).tolerate()
+
+
+def any_one():
+    yield from Parallel(None, ReceiveSignal("other"), Sleep("1s")).enough(1)
+
+
 GROUPS = {
+    "tolerated failure of a step": (tolerant, "busy"),
+    "later tolerated failure of a step": (lambda: later(tolerant()), "busy"),
+    "parallel beside a tolerated failure": (
+        lambda: Parallel(
+            None, remind_then("withdraw"), Parallel(None, confirm_if_paid()).tolerate()
+        ),
+        "busy",
+    ),
+    "parallel beside a step that is enough": (
+        lambda: Parallel(None, later(remind_then("withdraw")), later(any_one())),
+        "busy",
+    ),
     "race": (withdrawable, "busy"),
     "race in a race": (lambda: Race(None, withdrawable(), ReceiveSignal("other")), "busy"),
     "race in a parallel": (lambda: Parallel(None, withdrawable()), "busy"),
@@ -260,7 +296,7 @@ def nested(group: str):
 @pytest.mark.parametrize("group", GROUPS)
 @virtual
 async def test_an_earlier_signal_counts_inside_a_running_group(group):
-    async with virtual_node(Registry.of(nested, work)) as node:
+    async with virtual_node(Registry.of(nested, work, decline)) as node:
         await started(node, nested, group)
         await node.signal("r", "withdraw")
         await node.signal("r", "approve")
@@ -401,7 +437,7 @@ def one_note():
 
 def typed_notes():
     try:
-        with scope("notes"), nullcontext():
+        with scope("notes"), nullcontext(), decimal.localcontext():
             while True:
                 yield from one_note()
     except Cancelled:
@@ -411,9 +447,33 @@ def typed_notes():
         raise
 
 
+MANAGERS = Lookup(it=suppress(ValueError))
+
+
+def notes_in_unknown_manager():
+    with operator.methodcaller("find", "it")(MANAGERS):
+        while True:
+            int((yield from ReceiveSignal("note")))
+
+
+class Errors:
+    Cancelled = ValueError
+
+
+def notes_until_namesake():
+    try:
+        while True:
+            int((yield from ReceiveSignal("note")))
+    except Errors.Cancelled:
+        return
+
+
 LISTENERS = {
     each.__name__: each
-    for each in (checked_notes, parsed_notes, notes_until_bad, notes_until_suppressed, typed_notes)
+    for each in (
+        *(checked_notes, parsed_notes, notes_until_bad, notes_until_suppressed, typed_notes),
+        *(notes_in_unknown_manager, notes_until_namesake),
+    )
 }
 
 
