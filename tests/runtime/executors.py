@@ -140,6 +140,10 @@ class Port:
         """Return none, so that tokens are random."""
         return TokenSecret()
 
+    def may_repeat_old_keys(self, run):
+        """Return False, as for a cluster that was never restored."""
+        return False
+
     def reopening(self):
         """Return the state of a cluster that was never closed."""
         return Reopening()

@@ -1,5 +1,6 @@
-"""A backup from before the upgrade's finish is restored, and a child that the lost cluster had run starts again."""
+"""A backup from before the upgrade's finish is restored, and a run of the lost cluster starts again."""
 
+from contextlib import contextmanager
 from unittest.mock import patch
 
 import pytest
@@ -11,7 +12,9 @@ from raftoral import (
     ReceiveSignal,
     Registry,
     activity,
+    current_attempt,
     durable,
+    remember,
 )
 from tests.restoring import restore_open
 from tests.waiting import until
@@ -62,3 +65,79 @@ def test_a_step_whose_key_may_differ_waits_for_a_person(
             assert "idempotency key of release 2.0" in child.reason
             node.resume(child.id)
         until(lambda: node.show(run_id).status == "completed")
+
+
+keys = []
+
+
+@activity(idempotent=True)
+def charge_by_key(part: str) -> None:
+    def send():
+        keys.append(current_attempt().idempotency_key)
+
+    remember(part, send) if part else send()
+
+
+@durable
+def direct(step: str = "charge", part: str = ""):
+    yield from Compute(step, charge_by_key, part)
+    yield from Compute("fee", charge_by_key, part)
+
+
+@durable(retention="1ms", id_retention="1ms")
+def soon_forgotten():
+    yield from Compute("charge", charge_by_key, "")
+
+
+@contextmanager
+def restored_from(tmp_path, format_number):
+    keys.clear()
+    registry = Registry.of(direct, soon_forgotten, charge_by_key)
+    options = {"listen": "127.0.0.1:0", "groups": 1}
+    with (
+        patch("raftoral.runtime.cluster.registration.NEWEST", format_number),
+        BlockingNode(registry, data=tmp_path / "old", **options) as node,
+    ):
+        (tmp_path / "backup").write_bytes(b"".join(node.backup()))
+    restore_open(tmp_path / "backup", tmp_path / "new")
+    with BlockingNode(registry, data=tmp_path / "new", **options) as node:
+        yield node
+
+
+def test_a_start_that_a_program_repeats_waits_if_its_key_may_differ(tmp_path):
+    with restored_from(tmp_path, 9) as node:
+        cases = {"Müller": "charge", "50%": "charge", "plain": "Gebühr", "skipped-ü": "charge"}
+        for run_id, step in cases.items():
+            node.start(direct, step, id=run_id)
+            until(lambda run_id=run_id: node.show(run_id).park_code == "restored_repeat")
+        assert keys == []
+
+        node.resume("Müller")
+        until(lambda: node.show("Müller").status == "completed")
+        assert keys == ["M%C3%BCller/0/charge", "M%C3%BCller/0/fee"]
+
+        # The lost cluster had made the first step, so the second may have been made too.
+        node.skip("skipped-ü", "charge")
+        until(lambda: "(fee)" in node.show("skipped-ü").reason)
+        node.resolve("skipped-ü", "fee", "done")
+        until(lambda: node.show("skipped-ü").status == "completed")
+        assert len(keys) == 2
+
+        node.start(direct, id="Miller").result(10)
+        node.start(soon_forgotten, id="late-ü").result(10)
+
+
+def test_a_part_whose_key_may_differ_waits_for_a_verdict(tmp_path):
+    with restored_from(tmp_path, 9) as node:
+        node.start(direct, "charge", "Müller", id="r")
+        until(lambda: "key of release 2.0" in str(node.show("r")))
+        assert keys == []
+        until(lambda: node.attention())
+        node.resolve("r", "charge", "again")
+        until(lambda: keys == ["r/0/charge/M%C3%BCller"])
+
+
+def test_nothing_waits_after_a_restore_of_this_releases_backup(tmp_path):
+    with restored_from(tmp_path, 10) as node:
+        node.start(direct, "Gebühr", "Müller", id="Müller").result(10)
+        assert len(keys) == 2

@@ -81,6 +81,8 @@ class JobRequest(NamedTuple):
     run_generation: int = 0
     """The number of the current history as the activity's context shows it, whereas ``generation`` is for logs and
     interceptors. A node of release 2.0 does not send this field, so it is 0 then."""
+    doubts_escaped_keys: bool = False
+    """See `ActivityContext`."""
 
     @classmethod
     def of(
@@ -115,6 +117,7 @@ class JobRequest(NamedTuple):
             part_refusal=pack_error(context.memory.refusal),
             run_labels=context.stored_labels,
             run_generation=context.run_generation,
+            doubts_escaped_keys=context.doubts_escaped_keys,
         )
 
     def for_release_2_0(self) -> Self:
@@ -162,6 +165,7 @@ class JobRequest(NamedTuple):
             rules=rules if self.is_exact else for_language(rules),
             stored_labels=self.run_labels,
             run_generation=self.run_generation,
+            doubts_escaped_keys=self.doubts_escaped_keys,
         )
 
 
