@@ -19,7 +19,9 @@ def work():
     child.terminate()
     if is_deploy:
         os.kill(os.getpid(), signal.SIGTERM)
-    child.join()
+    # Python handles a signal in a fork of a thread only if that interrupts a system call. So repeat an early one.
+    while child.join(3) or child.is_alive():
+        child.terminate()
     print(child.exitcode)
 
 async def serve():
