@@ -24,6 +24,7 @@ from raftoral.lint.uses import decorated_as
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+    from types import FrameType
 
 _NOUNS: Final = {"ReceiveSignal": "signal", "Update": "update", "Callback": "callback"}
 
@@ -43,6 +44,25 @@ class Receiver:
     call: ast.Call
 
 
+@dataclass(frozen=True, slots=True)
+class ClassHandler:
+    """A `try` or a `with` in ``function`` that picks out a step's failure by its class, as ``except Declined`` does.
+
+    ``body`` has the statements that it guards, and ``classes`` is the expression for the class or classes.
+    """
+
+    function: Function
+    body: list[ast.stmt]
+    classes: ast.expr
+
+    def guards(self, frame: FrameType) -> bool:
+        """Return whether a frame is suspended in the body."""
+        first, last = self.body[0].lineno, self.body[-1].end_lineno or 0
+        return (
+            frame.f_code.co_qualname == self.function.qualname and first <= frame.f_lineno <= last
+        )
+
+
 class Mail:
     """The receivers in all functions of a workflow.
 
@@ -58,11 +78,11 @@ class Mail:
         self.uses: dict[ast.AST, list[Function]] = {}
         """The functions that each expression calls or names."""
         # The last three attributes are not about messages, but about handlers such as `except Declined`, where a step
-        # has declared `raises(Declined)`. `raftoral.lint.traps` sets them, and `caught_class` reads them.
-        self.caught = ""
-        """The name of such a class, if the workflow certainly relies on matching it."""
-        self.also_caught: dict[Function, str] = {}
-        """For each function, such a class that it catches without a handler for all failures of steps around it."""
+        # has declared `raises(Declined)`. `raftoral.lint.traps` sets them, and `class_handlers` reads them.
+        self.caught: list[ClassHandler] = []
+        """The handlers that certainly rely on matching such a class."""
+        self.also_caught: list[ClassHandler] = []
+        """Those that have no handler for all failures of steps around them in their own function."""
         self.guarded: set[Function] = set()
         """The functions whose callers have that general handler. Their entries in `also_caught` do not count."""
 
@@ -72,18 +92,14 @@ class Mail:
         self.complete &= other.complete
         self.entry = self.entry or other.entry
         self.uses |= other.uses
-        self.caught = self.caught or other.caught
-        self.also_caught |= other.also_caught
+        self.caught += other.caught
+        self.also_caught += other.also_caught
         self.guarded |= other.guarded
 
-    def caught_class(self) -> str:
-        """Return the name of an error class that the workflow relies on to catch a step's failure; empty if none.
-
-        Under the replay behaviour of release 2.0, ``except Declined`` does not match a step's failure. So a node
-        refuses to start such a workflow until the cluster's upgrade from that release is finished.
-        """
-        unguarded = (text for each, text in self.also_caught.items() if each not in self.guarded)
-        return self.caught or next(unguarded, "")
+    def class_handlers(self) -> list[ClassHandler]:
+        """Return the handlers that rely on the class of a step's failure, which a run of release 2.0 does not get."""
+        unguarded = (each for each in self.also_caught if each.function not in self.guarded)
+        return [*self.caught, *unguarded]
 
     def read(self, names: Names, *, flow: bool) -> None:
         """Add the receivers in one function. ``flow`` is true if the function yields effects."""

@@ -195,4 +195,5 @@ TESTED = f"try: {STEP}\nexcept WorkflowFailed as error:\n    "
 def test_a_workflow_that_needs_the_newest_rules(body, needs_classes, tmp_path):
     """One that handles the step's failure as a `WorkflowFailed` does not."""
     [flow] = [each for each in load_workflows(str(write(body, tmp_path))) if each.name == "w"]
-    assert bool(Registry.of(flow).mailboxes["w", 1].caught_class) == needs_classes
+    mail = Registry.of(flow).mailboxes["w", 1]._lint_result
+    assert bool(mail.class_handlers()) == needs_classes

@@ -1,6 +1,5 @@
 """`except` catches a step's failure by the class that the step declares."""
 
-import asyncio
 import copy
 import enum
 import pickle
@@ -17,7 +16,6 @@ from raftoral import (
     CallWorkflow,
     Compute,
     ForEach,
-    Registry,
     Saga,
     UsageError,
     WorkflowFailed,
@@ -28,10 +26,7 @@ from raftoral.replay import rules
 from raftoral.replay.declared_errors import as_declared
 from raftoral.replay.effects.activities import error_names
 from raftoral.replay.errors.failures import as_application_error, attempt_failure, run_failure
-from raftoral.runtime.control.starts import Starts
 from raftoral.testing import crash_at_every_event, run
-from tests.runtime.control.asks import virtual
-from tests.runtime.virtual_node import virtual_node
 
 
 class Reason(enum.Enum):
@@ -112,11 +107,11 @@ def test_the_handler_runs_with_the_stored_attributes():
     crash_at_every_event(pay, "card", mocks={charge: CardDeclined("51")})
 
 
-def test_a_run_under_earlier_rules_gets_a_plain_failure(monkeypatch):
-    """Its history may have left a handler for the class unused."""
+def test_a_run_under_earlier_rules_parks_before_its_handler_is_missed(monkeypatch):
+    """It would get a plain failure."""
     monkeypatch.setitem(rules._BY_NUMBER, rules.CURRENT.number, rules.RELEASE_2_0)
-    with pytest.raises(WorkflowFailed, match="CardDeclined"):
-        _ = run(pay, "card", mocks={charge: CardDeclined("51")}).result
+    with pytest.raises(UsageError, match="handler for `CardDeclined` would miss"):
+        run(pay, "card", mocks={charge: CardDeclined("51")})
 
 
 @durable(raises=(CardDeclined,))
@@ -358,26 +353,6 @@ def parent(way: str):
 def test_a_childs_failure_reaches_only_the_handler_of_its_own_class(way):
     """A namesake does not catch it."""
     assert run(parent, way, real=True, children=[lookup, charge_task.task]).result == way
-
-
-@durable
-def grandparent():
-    """Have no such handler itself."""
-    return (yield from CallWorkflow("parent", parent, "task"))
-
-
-@virtual
-async def test_a_start_is_refused_while_its_handler_could_not_run(monkeypatch):
-    """That is until the upgrade from 2.0 is finished. A child waits for that."""
-    monkeypatch.setattr(Starts, "rules", lambda _: rules.RELEASE_2_0)
-    async with virtual_node(Registry.of(grandparent, parent, lookup, charge_task)) as node:
-        with pytest.raises(UsageError, match="upgrade --finish"):
-            await node.start(parent, "task")
-        await node.start(grandparent, id="g")
-        await asyncio.sleep(10)
-        assert "upgrade --finish" in (await node.show("g/0/parent")).reason
-        monkeypatch.undo()
-        assert (await node.reaches("g", "completed", 30)).result == "task"
 
 
 def test_a_mock_may_give_only_the_name():
