@@ -38,10 +38,13 @@ from pydantic import (
     Tag,
 )
 
-from raftoral import DefinitionRefused, Flow, InvalidInput, Registry, Sleep, durable
+from raftoral import CallWorkflow, DefinitionRefused, Flow, InvalidInput, Registry, Sleep, durable
 from raftoral.codec import pack_value, unpack
 from raftoral.replay.rules import CURRENT, RELEASE_1_2, RELEASE_2_0
+from raftoral.runtime.control.starts import Starts
 from raftoral.testing import run
+from tests.runtime.control.asks import virtual
+from tests.runtime.virtual_node import virtual_node
 
 T = TypeVar("T")
 SECRET = "hunter2"
@@ -305,6 +308,44 @@ def test_an_earlier_run_keeps_its_reading(rules, kind, raw, read):
     assert received(kind, raw, rules) == read
     assert rules.values.read_unchecked(rules.values.encode(raw), kind) == read
     assert verdict("parameter", kind, raw) == now != read
+
+
+@dataclass
+class Parcel:
+    """Its field is stored in another form than JSON has."""
+
+    sent: date
+
+
+class Parcels(Page[Parcel]):
+    """Release 2.0 lost the argument."""
+
+
+@durable
+def load_parcels() -> Flow[Parcels]:
+    """Return raw data."""
+    yield from Sleep("1s")
+    return {"item": {"sent": "2026-01-02"}}
+
+
+@durable
+def list_parcels() -> Flow[str]:
+    """Show what the child's result is read as."""
+    yield from Sleep("1m")
+    return repr((yield from CallWorkflow("load", load_parcels))["item"])
+
+
+@virtual
+async def test_an_earlier_parent_gets_a_childs_result_in_the_form_of_the_child(monkeypatch):
+    """It never gets a `dict` of converted fields, which no release gives otherwise."""
+    async with virtual_node(Registry.of(list_parcels, load_parcels)) as node:
+        with monkeypatch.context() as patch:
+            patch.setattr(Starts, "rules", lambda _: RELEASE_2_0)
+            await node.start(list_parcels, id="old")
+            assert (await node.reaches("old", "completed", 90)).result == "{'sent': '2026-01-02'}"
+            await node.start(list_parcels, id="mixed")
+        result = (await node.reaches("mixed", "completed", 90)).result
+        assert result == repr(Parcel(date(2026, 1, 2)))
 
 
 Cents = Annotated[int, AfterValidator(lambda euros: euros * 100)]
