@@ -40,6 +40,7 @@ import decimal
 import re
 import sys
 from abc import ABCMeta
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import partial
@@ -311,8 +312,10 @@ class Evaluator:
 
         def is_cancelled(caught: Expression) -> bool:
             # `except Cancelled` runs only when the branch has lost already.
-            classes = self._values(caught, scope)
-            return bool(classes) and all(each is Cancelled for each in classes)
+            # An import inside the function is not followed, so for an unknown class the name decides.
+            has_name = getattr(caught, "name", "") == Cancelled.__name__
+            classes = self._values(caught, scope) or [_UNKNOWN]
+            return all(each is Cancelled or (each is _UNKNOWN and has_name) for each in classes)
 
         may_suppress = self._may_suppress(scope)
         return scope.function.may_return_after_error(
@@ -321,14 +324,7 @@ class Evaluator:
 
     def _may_suppress(self, scope: Scope) -> bool:
         """Return whether a `with` in a function may swallow an exception. One that cannot be followed may."""
-        for manager in scope.function.managers:
-            # This function is written in C, so its result is unknown, but workflows that handle money often use it.
-            callees = self._values(manager.callee, scope) if isinstance(manager, Call) else []
-            if callees and all(each is decimal.localcontext for each in callees):
-                continue
-            if not all(map(_passes_errors_on, self._values(manager, scope))):
-                return True
-        return False
+        return not all(map(_passes_errors_on, self._all(scope.function.managers, scope)))
 
     def _yielded(self, scope: Scope, n: int) -> set[Inlet | _Effect]:
         # Our own generators, such as a saga's, wait for a message only in the application's code that they call.
@@ -563,6 +559,9 @@ class Evaluator:
         # The callee is a `partial`.
         if kind is _Unbuilt and isinstance(given := callee.source, Call):
             return self._values(_completed(given, callee.scope, call), scope)
+        # This is written in C, but workflows that handle money often use it. Its manager passes errors on.
+        if callee is decimal.localcontext:
+            return [_Instance(nullcontext)]
         if callee is getattr and len(call.args) > 1:
             return self._getattr(call, scope)
         if (built := _standard_call(callee, call)) is not None:

@@ -225,7 +225,9 @@ class Function:
         ignored, bodies = set[int](), {*self.exits} if may_suppress else set[int]()
         for n, each in enumerate(self._all):
             if each.opname in _MATCHES:
-                clauses = ignored if is_ignored(self._dotted_name(n - 1)) else bodies
+                # A jump to the test means that the class is chosen by a condition.
+                is_counted = each.is_jump_target or not is_ignored(self._dotted_name(n - 1))
+                clauses = bodies if is_counted else ignored
                 clauses.add(n + _MATCHES[each.opname])
             elif each.opname == "POP_TOP" and n - 1 in self.catches:
                 bodies.add(n)  # A bare `except`.
@@ -237,7 +239,7 @@ class Function:
         each = self._all[n]
         if each.opname == "LOAD_ATTR":
             return Attribute(self._dotted_name(n - 1), each.argval)
-        if each.opname == "LOAD_DEREF":
+        if each.opname.startswith(("LOAD_DEREF", "LOAD_FAST")) and type(each.argval) is str:
             return Variable(each.argval)
         return Global(each.argval) if each.opname == "LOAD_GLOBAL" else ANYTHING
 

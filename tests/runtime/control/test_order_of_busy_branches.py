@@ -435,9 +435,15 @@ def one_note():
         return
 
 
+def money():
+    return decimal.localcontext(prec=9)
+
+
 def typed_notes():
+    from raftoral import Cancelled
+
     try:
-        with scope("notes"), nullcontext(), decimal.localcontext():
+        with scope("notes"), nullcontext(), money():
             while True:
                 yield from one_note()
     except Cancelled:
@@ -468,11 +474,19 @@ def notes_until_namesake():
         return
 
 
+def notes_until_chosen(is_strict=True):
+    try:
+        while True:
+            int((yield from ReceiveSignal("note")))
+    except ValueError if is_strict else Cancelled:  # noqa: B030
+        return
+
+
 LISTENERS = {
     each.__name__: each
     for each in (
         *(checked_notes, parsed_notes, notes_until_bad, notes_until_suppressed, typed_notes),
-        *(notes_in_unknown_manager, notes_until_namesake),
+        *(notes_in_unknown_manager, notes_until_namesake, notes_until_chosen),
     )
 }
 
