@@ -62,18 +62,21 @@ def test_the_steps_that_restore_prints(start, monkeypatch):
 
 def test_each_choice_for_a_step_that_may_have_been_done(start):
     """After the cluster was reopened, as its refusal of an application says."""
-    ids = "a a", "b b", "c c"
+    ids = "a a", "b b", "c c", "d d"
     node, _ = restored(start, *ids)
     [closed] = [each.hint for each in node.status().warnings if "reopen" in each.hint]
     follow(closed, "runtime/control/gate.py: reopen")
-    done, lost, repeated = (parked(node, each) for each in ids)
+    done, lost, repeated, unknown = (parked(node, each) for each in ids)
     follow(done, "interface/explanations.py: resolve VALUE VALUE --result JSON", JSON=7)
     follow(lost, "interface/explanations.py: skip VALUE VALUE")
+    follow(unknown, "interface/explanations.py: resolve VALUE VALUE --again")
+    assert node.wait("d d", 60).result == 3
     follow(repeated, "interface/explanations.py: bulk resume --in-doubt")
     views = [node.wait(each, 60) for each in ids]
     assert [each.error.name if each.error else each.result for each in views] == [
         7,
         "Interrupted",
+        3,
         3,
     ]
 

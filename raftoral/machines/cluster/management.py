@@ -25,7 +25,7 @@ Keys::
     R          the number of replicas, unless it is three
     K          the codec's fingerprint, if values are encrypted
     O          whether it refuses changes after a restore (`raftoral.machines.cluster.reopening`)
-    Ok         when a backup of release 2.0 was restored (`raftoral.machines.cluster.old_keys`)
+    Ok         what a restore from release 2.0 means for keys (`raftoral.machines.cluster.old_keys`)
     secret     what tokens are derived from (`raftoral.machines.cluster.token_secret`)
     S          absent nodes, which have not responded for a long time
     n/<id>     nodes

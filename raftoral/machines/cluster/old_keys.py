@@ -8,8 +8,9 @@ The run cannot simply send the old key: the lost cluster may have finished its u
 sent the new one. Only a person can look that up. So a run that may repeat lost work parks before a step whose key has
 two forms (`raftoral.owner.advancing`).
 
-Storage key, in group 0: ``Ok`` has the time of the last restore of a backup with the old keys, or 0 if there was none.
-Only this release writes it, at each restore.
+Such a run has a restore mark, or looks like a new one, as the shop's does. So all runs count that start before a
+deadline. The key ``Ok`` of group 0 has that deadline, or 0 if no backup with the old keys was restored. Only this
+release writes it, at each restore.
 """
 
 from __future__ import annotations
@@ -19,35 +20,31 @@ from typing import TYPE_CHECKING, Final
 from raftoral.formats import supports
 from raftoral.machines import keyspace
 from raftoral.machines.cluster import management, reopening
+from raftoral.machines.commands import ID_RETENTION_MS
 
 if TYPE_CHECKING:
     from raftoral.kv import Reader, Transaction
-    from raftoral.machines.records.runs import Run
 
 KEY: Final = b"Ok"
 
 
-def record_restore(txn: Transaction, now: int) -> None:
-    """Update the record in the state of a backup, before that gets this release's format."""
-    has_old_keys = not supports(management.cluster_format(txn), "rules_7")
-    # If a restored cluster is lost in turn, the work of the first lost cluster may still be repeated.
-    at = now if has_old_keys else restored_at(txn, reopening.read(txn).at)
-    txn.put(KEY, keyspace.u64(at))
+def record_restore(txn: Transaction, taken_at: int, now: int) -> None:
+    """Update the record in the state of a backup from ``taken_at``, before that gets this release's format."""
+    if supports(management.cluster_format(txn), "rules_7"):
+        # If a restored cluster is lost in turn, the work of the first lost cluster may still be repeated.
+        until = deadline(txn, reopening.read(txn).at)
+    else:
+        # By default, a repeated start is recognized for `ID_RETENTION_MS`. Its run may then sleep before it starts a
+        # child, but the lost cluster has started that child only if the sleep fits between the backup and now.
+        until = now + ID_RETENTION_MS + max(now - taken_at, 0)
+    txn.put(KEY, keyspace.u64(until))
 
 
-def restored_at(reader: Reader, any_restore_at: int) -> int:
-    """Return when a backup with the old keys was last restored, or 0 if none was.
+def deadline(reader: Reader, restored_at: int) -> int:
+    """Return until when a new run may repeat work that was done under the old keys; 0 if no run can.
 
-    ``any_restore_at`` is the time of the last restore, or 0. Without a record, an earlier release has made that one.
+    ``restored_at`` is the time of the last restore, or 0. Without a record, an earlier release has made that restore.
     """
-    stored = reader.get(KEY)
-    return any_restore_at if stored is None else keyspace.number_of(stored)
-
-
-def may_repeat_work(run: Run, at: int) -> bool:
-    """Return whether a run may repeat what the lost cluster did, if `restored_at` has returned ``at``.
-
-    A start that the application repeats looks like a new one. It counts for as long as the lost cluster would have
-    recognized its id.
-    """
-    return at > 0 and (run.restored or run.started_at <= at + max(run.retention, run.id_retention))
+    if (stored := reader.get(KEY)) is not None:
+        return keyspace.number_of(stored)
+    return restored_at and restored_at + ID_RETENTION_MS

@@ -11,6 +11,7 @@ from raftoral import (
     Compute,
     ReceiveSignal,
     Registry,
+    Sleep,
     activity,
     current_attempt,
     durable,
@@ -86,13 +87,19 @@ def direct(step: str = "charge", part: str = ""):
 
 @durable(retention="1ms", id_retention="1ms")
 def soon_forgotten():
+    yield from Sleep("50ms")
     yield from Compute("charge", charge_by_key, "")
+
+
+@durable
+def mail():
+    yield from Compute("mail", charge_by_key, "Müller").best_effort()
 
 
 @contextmanager
 def restored_from(tmp_path, format_number):
     keys.clear()
-    registry = Registry.of(direct, soon_forgotten, charge_by_key)
+    registry = Registry.of(direct, soon_forgotten, mail, charge_by_key)
     options = {"listen": "127.0.0.1:0", "groups": 1}
     with (
         patch("raftoral.runtime.cluster.registration.NEWEST", format_number),
@@ -124,7 +131,24 @@ def test_a_start_that_a_program_repeats_waits_if_its_key_may_differ(tmp_path):
         assert len(keys) == 2
 
         node.start(direct, id="Miller").result(10)
-        node.start(soon_forgotten, id="late-ü").result(10)
+        node.start(mail).result(10)
+        node.start(soon_forgotten, id="late-ü")
+        until(lambda: node.show("late-ü").park_code == "restored_repeat")
+
+        # This verdict lets only one step run.
+        keys.clear()
+        node.resolve("50%", "charge", "again")
+        until(lambda: "(fee)" in node.show("50%").reason)
+        assert keys == ["50%25/0/charge"]
+
+
+def test_new_runs_wait_no_longer_after_the_deadline(tmp_path):
+    with (
+        patch("raftoral.machines.cluster.old_keys.ID_RETENTION_MS", -3_600_000),
+        restored_from(tmp_path, 9) as node,
+    ):
+        node.start(direct, id="Müller").result(10)
+        assert len(keys) == 2
 
 
 def test_a_part_whose_key_may_differ_waits_for_a_verdict(tmp_path):
