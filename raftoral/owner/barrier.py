@@ -14,7 +14,8 @@ which can be in four places:
 2. In the run's mailbox, while a rival is waiting for it. That needs nothing here, since the run takes the oldest
    message first (`raftoral.owner.mailboxes`).
 3. In the mailbox, while the rival is still busy with the steps before its wait (`raftoral.replay.rivalry`). The
-   contender waits for those steps. A timer does not, since its purpose is to limit how long they take.
+   contender waits for those steps. A timer does not, since its purpose is to limit how long they take. When it is due,
+   the busy rival has lost, and a message that has waited for that rival goes ahead of the timer.
 4. Already read by a rival that has not ended yet. Suppose that the rival is itself a race, which the message has won,
    and is still cancelling its losers. The contender waits until they have stopped.
 

@@ -82,6 +82,17 @@ def may_end(body: nodes.Block) -> bool:
     return any(_at_exits(body))
 
 
+def last_step_from_end(body: nodes.Block) -> int:
+    """Return the position, from the end, of the step or sleep that surely ends a branch: 1 is last, and 0 is none."""
+    for position, statement in enumerate(reversed(body), 1):
+        if not isinstance(statement, (*_INSTANT, nodes.Give)):
+            is_step = isinstance(
+                statement, nodes.Compute | nodes.Call | nodes.Sleep | nodes.SleepUntil
+            )
+            return position if is_step else 0
+    return 0
+
+
 def _at_exits(body: nodes.Block) -> list[_Last]:
     return [last for way, last in _of_block(body).items() if way is not _Way.LIMIT]
 

@@ -23,6 +23,7 @@ from weakref import WeakKeyDictionary
 
 from raftoral.replay.bytecode.evaluation import Evaluator, Scope, failing
 from raftoral.replay.bytecode.reach import can_reach_raise, reachable_waits
+from raftoral.replay.effects.sagas import Saga
 from raftoral.replay.inlets import ANY_TEXT, Inlet
 
 if TYPE_CHECKING:
@@ -30,13 +31,14 @@ if TYPE_CHECKING:
 
 
 class Declared(NamedTuple):
-    """The results of `last_inlets` and `may_end` for a generator that interprets another language, such as `.rwf`.
+    """The results of `last_inlets`, `may_end` and `is_last` for a generator that interprets `.rwf` code.
 
     Its bytecode is that of the interpreter, and says nothing about the workflow.
     """
 
     last: Callable[[], Iterable[Inlet]]
     may_end: bool
+    is_last: Callable[[], bool]
 
 
 _DECLARED: Final[WeakKeyDictionary[Any, Declared]] = WeakKeyDictionary()
@@ -108,8 +110,10 @@ def _may_return_after_error(scopes: list[Scope]) -> bool:
 def is_last(generator: object) -> bool:
     """Return whether a generator surely ends without another effect that takes time."""
     if isinstance(scopes := _scopes(generator), Declared):
-        return False
-    return not any(map(Evaluator().may_block, scopes))
+        return scopes.is_last()
+    # Each branch of a race runs in a saga, which takes steps of its own only after a failure.
+    own = (each for each in scopes if each.code is not Saga.__iter__.__code__)
+    return not any(map(Evaluator().may_block, own))
 
 
 def last_inlets(generator: object, inner: Iterable[Inlet] = ()) -> set[Inlet]:

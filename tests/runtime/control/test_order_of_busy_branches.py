@@ -27,6 +27,7 @@ from raftoral import (
     scope,
 )
 from raftoral.replay.effects.base import Effect
+from tests.advice.following import cli
 from tests.runtime.control.test_order import started, virtual, virtual_node, work
 
 
@@ -303,6 +304,98 @@ async def test_an_earlier_signal_counts_inside_a_running_group(group):
         winner = GROUPS[group][1]
         view = await node.reaches("r", "completed", 50 if winner == "busy" else 8)
         assert view.result == winner
+
+
+def sleep_then_ship():
+    yield from Sleep("5s")
+    yield from Compute("ship", work, 1).best_effort()
+
+
+def poll():
+    for _ in range(3):
+        yield from Sleep("2s")
+
+
+def limited_reminder():
+    yield from Race(None, Compute("hang", work, 900).best_effort(), Sleep("10s"))
+    yield from ReceiveSignal("sign")
+
+
+THIRD = {
+    "timer": (lambda: Sleep("5s"), "withdrawn"),
+    "timeout": (lambda: ReceiveSignal("other").timeout("5s"), "withdrawn"),
+    "timer of an inner race": (
+        lambda: Race(None, Sleep("5s"), ReceiveSignal("other")),
+        "withdrawn",
+    ),
+    "step": (lambda: Compute("ship", work, 5).best_effort(), "withdrawn"),
+    "step after a sleep": (sleep_then_ship, "signed"),
+    "sleeps": (poll, "signed"),
+}
+
+
+@durable
+def three_ways(third: str):
+    won = yield from Race(
+        "race",
+        signed=limited_reminder(),
+        withdrawn=ReceiveSignal("withdraw"),
+        third=THIRD[third][0](),
+    )
+    return won.name
+
+
+@pytest.mark.parametrize("third", THIRD)
+@virtual
+async def test_a_third_branch_does_not_pass_a_message_that_waits(third):
+    async with virtual_node(Registry.of(three_ways, work)) as node:
+        await started(node, three_ways, third)
+        await node.signal("r", "sign")
+        await node.signal("r", "withdraw")
+        assert (await node.reaches("r", "completed", 30)).result == THIRD[third][1]
+
+
+THREE_WAYS = """
+activity slow.check() timeout 1h idempotent
+activity quick.ship() timeout 1h idempotent
+workflow claim version 1 () -> string {
+  signal sign()
+  signal withdraw()
+  race as winner {
+    branch review {
+      compute slow.check() best_effort
+      await sign
+      give "signed"
+    }
+    on withdraw { give "withdrawn" }
+    %s
+  }
+  return winner
+}
+test "the withdrawal wins" for claim {
+  mock slow.check returns none
+  mock slow.check takes 20m
+  mock quick.ship returns none
+  mock quick.ship takes 5m
+  at 10s signal sign()
+  at 90s signal withdraw()
+  expect result == "withdrawn"
+}
+"""
+SHIP = "compute quick.ship() best_effort"
+
+
+@pytest.mark.parametrize(
+    "third",
+    [
+        f'after 5m {{\n{SHIP}\ngive "due"\n}}',
+        f'branch other {{\n{SHIP}\ngive "shipped"\n}}',
+        f'branch other {{\n{SHIP}\nsleep 1m\ngive "slept"\n}}',
+    ],
+)
+def test_nor_does_one_in_rwf(third, tmp_path):
+    (file := tmp_path / "claim.rwf").write_text(THREE_WAYS % third)
+    cli(f"test {file}")
 
 
 def slow_to_stop():

@@ -28,12 +28,16 @@ def _due(record):
 
 
 def _was_busy(record, name):
-    """Return whether a branch had not finished its step when the race ended."""
-    ends = [each for each in record.events(RUN, h.ActivityEnded) if f"/{name}/" in each.path]
-    fired = record.events(RUN, h.TimerFired | h.ActivityEnded)
-    before = fired[: next(n for n, each in enumerate(fired) if _is_timer(each))]
+    """Return whether the race has lasted until its timer was due, and a branch had not finished its step by then."""
+    history, due = record.histories[RUN][-1], _due(record)
+    timed = [*zip(history.events, history.times, strict=True)]
     has_step = record.story["contest"]["branches"][int(name[1:])].get("busy")
-    return bool(has_step) and not any(each.ok and each in before for each in ends)
+    closed_at = max(at for each, at in timed if isinstance(each, h.BranchesClosed))
+    has_finished = any(
+        isinstance(each, h.ActivityEnded) and each.ok and f"/{name}/" in each.path and at < due
+        for each, at in timed
+    )
+    return bool(has_step) and closed_at >= due and not has_finished
 
 
 def _is_timed(request):
@@ -59,10 +63,8 @@ def earlier_messages_win(record):
             continue
         is_first = loser.ended <= at and (not own or sent.index(loser) < sent.index(own[0]))
         by_clocks = not own or _is_timed(loser) or _is_timed(own[0])
-        # A timer limits a step, and so does not wait for the message behind it, nor for those that follow that one.
-        is_limit = not own and any(
-            _was_busy(record, each.name) for each in sent[: sent.index(loser) + 1]
-        )
+        # A timer limits a step. Once it is due, the message behind that step no longer counts.
+        is_limit = _was_busy(record, loser.name)
         is_judged = record.tally.judges(
             timer_limits_a_step=is_first and is_limit,
             within_the_error_of_clocks=is_first
@@ -84,7 +86,7 @@ def losers_are_told_or_named(record):
         if request.outcome != "ok" or request.do not in ("approval", "callback"):
             continue
         has_lost = request.name != winner
-        is_limit = winner == TIMER and _was_busy(record, request.name)
+        is_limit = _was_busy(record, request.name)
         if not record.tally.judges(timer_limits_a_step=is_limit) or not has_lost:
             continue
         if request.do == "approval":
