@@ -20,11 +20,15 @@ from __future__ import annotations
 
 import sys
 from contextlib import suppress
+from enum import Enum
 from types import GetSetDescriptorType, MemberDescriptorType
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakValueDictionary
 
-from raftoral.convert import from_plain, hints_of, result_as
+from raftoral.codec import unpack
+from raftoral.convert import EXACT_VALUES, Unreadable, holds_objects, result_as
+from raftoral.convert.exact import loses_class
+from raftoral.convert.inheritance import annotations_of
 from raftoral.errors import InvalidInput, NonDeterminismError, WorkflowFailed
 from raftoral.introspection import stored_attribute
 from raftoral.replay.effects.activities import matches_any
@@ -33,6 +37,7 @@ from raftoral.replay.errors.failures import (
     class_name,
     exact_class_name,
     exact_class_names,
+    stored_attributes,
     with_aliases,
 )
 
@@ -107,20 +112,32 @@ def _original_classes(error: _DeclaredFailure) -> list[type]:
 
 
 def _field(error: _DeclaredFailure, name: str) -> Any:
-    """Return a stored attribute as its annotated type, or as it is stored if it does not fit that type.
-
-    The stored form of an object, such as the member of an enum, is plain data, which `from_plain` converts back.
-    """
-    value = error.details[name]
-    for kind in _original_classes(error):
-        if name in annotated_fields(kind):
-            # `result_as` reads a stored value as a type. If that fails, try the general conversion from plain data.
-            with suppress(InvalidInput):  # Nothing has made the activity obey the annotation.
-                return result_as(value, hints_of(kind).get(name, Any))
-            with suppress(InvalidInput):
-                return from_plain(value, hints_of(kind).get(name, Any))
-            break
-    return value
+    """Return a stored attribute as the exception had it, or raise `AttributeError` if its objects cannot be rebuilt."""
+    annotations = (annotations_of(kind) for kind in _original_classes(error))
+    kind = next((each[name] for each in annotations if name in each), Any)
+    packed = stored_attributes(error).get(name)
+    problem = "only its plain data is stored. Raise the error's own class, with a small value of the annotated class"
+    if packed is None:
+        # The exception had plain data here, or the failure was made from a name and details, as by an operator.
+        value: Any = error.details[name]
+        with suppress(InvalidInput):  # Nothing has made the activity obey the annotation.
+            value = result_as(EXACT_VALUES.encode(value), kind)
+        # The data may be that of an object, whose validators have now run for the second time. An enum has none.
+        with suppress(InvalidInput):
+            if isinstance(value, Enum) or not holds_objects(EXACT_VALUES.encode(value)):
+                return value
+    elif packed:
+        stored = unpack(packed)
+        problem = "its annotation does not declare the class of its value. Correct that annotation"
+        try:
+            if not loses_class(stored, kind, EXACT_VALUES.mode):
+                return EXACT_VALUES.read(stored, kind)
+        except Unreadable:
+            problem = "its value does not fit its annotation. Correct that annotation"
+    raise AttributeError(
+        f"`{name}` of this {error.name} cannot be restored, since {problem}. `error.details[{name!r}]` has that "
+        "value as plain data"
+    )
 
 
 def _member(error: _DeclaredFailure, name: str) -> Any:
@@ -138,7 +155,8 @@ def _member(error: _DeclaredFailure, name: str) -> Any:
     member = next((vars(kind)[name] for kind in kinds if name in vars(kind)), _MISSING)
     # Slots and the attributes of C classes, such as `OSError.errno`, are in the class but have a value per instance.
     is_slot = isinstance(member, MemberDescriptorType | GetSetDescriptorType)
-    if is_of_instance or is_slot:
+    # Any other code may have assigned it too. The stored failure then has its name.
+    if is_of_instance or is_slot or name in stored_attributes(error):
         raise AttributeError(
             f"`{name}` was not stored with this {error.name}. Only annotated attributes are stored, so annotate it in "
             "the class, or let the activity raise an error of your own that does. For a failure that is already "

@@ -8,9 +8,10 @@ import smtplib
 from abc import ABCMeta
 from dataclasses import dataclass
 from decimal import Decimal
+from typing import Annotated
 
 import pytest
-from pydantic import SecretStr
+from pydantic import AfterValidator, BaseModel, Field, PlainSerializer, SecretStr
 
 from raftoral import (
     CallWorkflow,
@@ -168,6 +169,121 @@ def test_an_attribute_that_was_not_stored_has_no_default(name):
     with pytest.raises(AttributeError, match=f"`{name}` was not stored with this CardDeclined"):
         getattr(error, name)
     assert "1234" not in repr(vars(error))
+
+
+Cents = Annotated[int, AfterValidator(lambda euros: euros * 100)]
+
+
+class Transfer(BaseModel):
+    """Its plain data differs in each field."""
+
+    cents: Cents
+    iban: Annotated[str, PlainSerializer(lambda _: "****")] = "DE89"
+    bic: str = Field("none", exclude=True)
+
+
+class Wire(BaseModel):
+    """Could be read as a `Transfer` that was renamed."""
+
+    cents: int
+
+
+class Rejected[T](Exception):
+    """Stores what it is given."""
+
+    refundable = True
+    why: T
+    transfer: Transfer
+    either: Reason | str
+    fee: Cents
+    anything: object
+
+    def __init__(self, **attributes):
+        vars(self).update(attributes)
+
+
+class CardRejected(Rejected[Reason]):
+    """Binds the type of `why`."""
+
+
+EXACT = {
+    "transfer": Transfer(cents=5, iban="FR14", bic="COBA"),
+    "why": Reason.EXPIRED,
+    "either": Reason.EXPIRED,
+    "fee": 500,
+}
+
+
+@activity("declared.reject", raises=(CardRejected,))
+def reject():
+    """Fail."""
+    raise CardRejected(**EXACT)
+
+
+@durable(raises=(CardRejected,))
+def rejecting(way: str):
+    """Raise the error, or pass on that of a step."""
+    if way == "own":
+        raise CardRejected(**EXACT)
+    yield from Compute("reject", reject)
+
+
+@durable
+def refunding(way: str):
+    """Report what the handler reads."""
+    try:
+        yield from Compute("a", reject) if way == "step" else CallWorkflow("a", rejecting, way)
+    except CardRejected as error:
+        return [repr({name: getattr(error, name) for name in EXACT}), error.details["transfer"]]
+
+
+@pytest.mark.parametrize("way", ["step", "own", "passed"])
+def test_an_attribute_arrives_exactly(way):
+    """No validator or serializer runs on it, and `details` has plain data."""
+    result = run(refunding, way, mocks={reject: CardRejected(**EXACT)}, children=[rejecting]).result
+    assert result == [repr(EXACT), {"cents": 500, "iban": "****"}]
+
+
+@pytest.mark.parametrize(
+    ("error", "name"),
+    [
+        (Rejected(anything=Transfer(cents=5)), "anything"),
+        (Rejected(why=Reason.EXPIRED), "why"),
+        (Rejected(transfer=Wire(cents=5)), "transfer"),
+        (Rejected(transfer=Card("42", Decimal(1))), "transfer"),
+        (Rejected(transfer=Transfer(cents=5, iban="x" * 150_000), fee="x" * 150_000), "transfer"),
+        (WorkflowFailed("Rejected", details={"transfer": {"cents": 500}}), "transfer"),
+        (WorkflowFailed("Rejected", details={"anything": Transfer(cents=5)}), "anything"),
+    ],
+)
+def test_an_attribute_that_would_change_is_refused(error, name):
+    """Its class is not declared, or only its plain data is stored."""
+    with pytest.raises(AttributeError, match=rf"error\.details\['{name}'\]"):
+        getattr(caught(error, Rejected), name)
+
+
+def test_a_constant_does_not_stand_in_for_what_the_instance_had():
+    """No method of the class assigns it."""
+    assert caught(Rejected(), Rejected).refundable
+    with pytest.raises(AttributeError, match="`refundable` was not stored"):
+        _ = caught(Rejected(refundable=False), Rejected).refundable
+
+
+def test_a_child_may_change_an_error_before_it_passes_it_on():
+    """Its parent reads no earlier value."""
+    error = caught(Rejected(fee=1, transfer=Transfer(cents=5)), Rejected)
+    error.transfer.bic = "COBA"
+    error.fee, error.refundable = 2, False
+    failure = as_application_error(run_failure(error, rules.CURRENT))
+    passed = as_declared(failure, error_names([Rejected], "raises"), is_listed=False)
+    assert (passed.fee, hasattr(passed, "refundable")) == (2, False)
+    assert passed.transfer == Transfer(cents=5, bic="COBA")
+
+
+def test_a_run_of_2_0_stores_no_attributes():
+    """A node of that release must write the same bytes."""
+    failure = attempt_failure(CardRejected(**EXACT, refundable=False), rules=rules.RELEASE_2_0)
+    assert failure[4].keys() <= {"classes", "traceback", "kinds"}
 
 
 registered = []
