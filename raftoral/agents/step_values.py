@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import json
 import re
+from collections import deque
 from contextlib import suppress
 from decimal import Decimal
 from functools import partial
@@ -31,12 +32,13 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 import pydantic_core
 
+from raftoral.agents.members import members_of
 from raftoral.codec import pack_value, unpack_trusted
-from raftoral.convert import EXACT_VALUES, Unreadable, from_json, to_json
+from raftoral.convert import EXACT_VALUES, Unreadable, from_json, hints_of, to_json
 from raftoral.convert.arguments import binds, map_arguments, read_argument
 from raftoral.convert.layouts import layout_of
 from raftoral.convert.validators import checked_annotations
-from raftoral.errors import InvalidInput
+from raftoral.errors import InvalidInput, UsageError
 from raftoral.values.tagged import (
     BUILTIN,
     FOREIGN,
@@ -96,6 +98,45 @@ def read_arguments(function: Callable[..., Any], packed: bytes) -> dict[str, Any
     # `map_arguments` applies the lambda to each argument, with the name of its parameter.
     _, kwargs = map_arguments(function, (), forms, lambda each, name: _read(function, name, *each))
     return kwargs
+
+
+def needs_class(value: Any) -> bool:
+    """Return whether a value has an object that would change if its own class were built from its raw data."""
+    members = members_of(value)
+    if members is None or isinstance(value, dict | list):
+        items = value if isinstance(value, tuple | set | frozenset | deque) else ()
+        return any(map(needs_class, members.values() if members else items))
+    # The validators are the application's. If they raise anything for that data, nobody gets a wrong value.
+    with suppress(Exception):
+        data = _without_classes(EXACT_VALUES.encode(value))
+        again = EXACT_VALUES.read_unchecked(_with_shown_keys(data, value), type(value))
+        return not _keeps(_public(value), _public(again))
+    return False
+
+
+def _public(value: Any) -> Any:
+    """Return the raw data of an object, without the private attributes of a model, which no data can set."""
+    private = getattr(value, "__pydantic_private__", None) or ()
+    data = _without_classes(EXACT_VALUES.encode(value))
+    return {key: it for key, it in data.items() if key not in private} if private else data
+
+
+def check_classes(tool: str, function: Callable[..., Any], needs: Mapping[str, bool]) -> None:
+    """Raise `UsageError` if a function declares no type for an argument that `needs_class`, as ``needs`` says.
+
+    It would get a `dict`, and a step or a child to which it passes that would validate it for the second time.
+    """
+    kinds: Mapping[str, Any] = dict.fromkeys(needs, Any)
+    if binds(function, (), needs):
+        hints = hints_of(function)
+        _, kinds = map_arguments(function, (), needs, lambda _, name: hints.get(name, Any))
+    for name, kind in kinds.items():
+        if needs[name] and kind in (Any, object):
+            raise UsageError(
+                f"the function for {tool!r} in `tools` declares no type for `{name}`, so it would get plain data, "
+                f"which changes if it is validated again. Annotate `{name}` with the tool's type, in a `def` that "
+                "has this parameter"
+            )
 
 
 def _read(function: Callable[..., Any], name: str, stored: Any, shown: Any) -> Any:

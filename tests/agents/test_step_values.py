@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
+from functools import partial
 from typing import Annotated, Any
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
@@ -151,7 +152,7 @@ def test_a_generated_default_reaches_the_step_through_crashes():
     ("kind", "given", "step_kind", "expected"),
     [
         (Order, GIVEN, Payment, Payment(500, "fast")),
-        (Order, GIVEN, None, {"cents": 500, "iban": "DE89370400440532013000", "route": "fast"}),
+        (Order, GIVEN, dict, {"cents": 500, "iban": "DE89370400440532013000", "route": "fast"}),
         (Colour, "red", str, "red"),
         (Order, GIVEN, Annotated[Order, AfterValidator(lambda order: order)], Order(**GIVEN)),
         (Annotated[int, AfterValidator(lambda euros: euros * 100)], 5, int, 500),
@@ -503,6 +504,52 @@ def test_a_call_that_2_0_has_recorded_replays_as_it_ran(monkeypatch):
     world.crash()
     world.run()
     assert (world.result(), set(paid)) == ("ok", {50_000})
+
+
+@pytest.mark.parametrize(
+    "function", [lambda order: Sleep("1s"), lambda **_: Sleep("1s"), partial(Compute, "a", "pay")]
+)
+def test_no_approval_is_asked_for_a_function_that_would_lose_the_class(function):
+    """The next call would validate the order again. The run continues once the class is declared."""
+    desk, paid = Desk(), []
+    typed, tools = ordering(desk, Euros, Euros, paid), {"pay": function}
+    with pytest.raises(UsageError, match="Annotate `order`"):
+        desk.start(lambda agent: RunAgent(agent, tools=tools))
+    assert not desk.world.approvals()
+    tools["pay"] = typed
+    desk.world.crash()
+    desk.world.run()
+    desk.decide()
+    assert (desk.world.result(), set(paid)) == ("ok", {500})
+
+
+def test_a_call_without_an_approval_does_not_lose_the_class_either():
+    """Also of an object in a container."""
+    with pytest.raises(UsageError, match="Annotate `value`"):
+        paying(dict[str, tuple[Euros, ...]], {"value": {"a": [GIVEN]}}, step_kind=Any)
+
+
+class Payee(BaseModel):
+    """JSON lacks most of it."""
+
+    name: str = Field(alias="to")
+    iban: str = Field(exclude=True)
+    pin: SecretStr = Field(SecretStr("1234"), exclude=True)
+    routes: tuple[Routed, ...] = ()
+    _cache: str = PrivateAttr("private")
+
+
+def test_an_approver_sees_excluded_fields():
+    """The model has chosen them too. Secrets stay masked."""
+    desk = Desk()
+
+    async def pay(payee: Payee) -> str:
+        return "paid"
+
+    given = {"to": "Ann", "iban": "XX-other", "routes": [{"route": "fast"}]}
+    desk.model = FunctionModel(lambda *_: ModelResponse([ToolCallPart("pay", given, "c")]))
+    desk.tools = [Tool(pay, requires_approval=True)]
+    assert desk.start().approvals()[0].request["args"] == {"payee": given | {"pin": "**********"}}
 
 
 def test_a_question_is_displayed_as_json():
