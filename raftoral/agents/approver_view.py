@@ -11,7 +11,7 @@ import json
 from collections import deque
 from typing import Any
 
-from pydantic import RootModel
+from pydantic import BaseModel, RootModel
 from pydantic_core import to_json
 
 from raftoral.agents.json_arguments import as_text
@@ -46,11 +46,12 @@ def _add_fields(value: Any, named: dict[str, Any], shown: dict[str, Any]) -> Non
     # JSON has turned the keys of this dict into text, and kept their order.
     if not all(type(key) is str for key in members):
         members = dict(zip(named, members.values(), strict=False))
-    private = getattr(value, "__pydantic_private__", None) or ()
+    # The LLM has not chosen a private attribute or a default, and either may be a secret of the application's.
+    chosen = value.model_fields_set if isinstance(value, BaseModel) else members
     aliases = dict(zip(named, shown, strict=False))
     for name, member in members.items():
         if name in aliases:
             _add_excluded(member, named[name], shown[aliases[name]])
-        elif name not in private:
+        elif name in chosen:
             # Another field may have this name as its alias.
             shown[f"{name} (excluded)" if name in shown else name] = _data_of(member)

@@ -535,6 +535,7 @@ class Payee(BaseModel):
     name: str = Field(alias="to")
     iban: str = Field(exclude=True)
     pin: SecretStr = Field(SecretStr("1234"), exclude=True)
+    api_key: str = Field("the application's", exclude=True)
     routes: tuple[Routed, ...] = ()
     _cache: str = PrivateAttr("private")
 
@@ -546,7 +547,7 @@ def test_an_approver_sees_excluded_fields():
     async def pay(payee: Payee) -> str:
         return "paid"
 
-    given = {"to": "Ann", "iban": "XX-other", "routes": [{"route": "fast"}]}
+    given = {"to": "Ann", "iban": "XX-other", "pin": "9", "routes": [{"route": "fast"}]}
     desk.model = FunctionModel(lambda *_: ModelResponse([ToolCallPart("pay", given, "c")]))
     desk.tools = [Tool(pay, requires_approval=True)]
     assert desk.start().approvals()[0].request["args"] == {"payee": given | {"pin": "**********"}}
