@@ -90,10 +90,11 @@ def forget(txn: Transaction, schedule: str) -> None:
         set_standing(txn, schedule, Standing(old.decided_at))
 
 
-def admit(txn: Transaction, command: PutSchedule, new: str, current: str) -> bool:
+def admit(txn: Transaction, command: PutSchedule, new: str, current: str, as_in_2_0: str) -> bool:
     """Record a put, and return whether its settings take effect.
 
     ``new`` is the `digest` of those settings. ``current`` is that of the stored schedule, or empty if there is none.
+    ``as_in_2_0`` is what ``new`` would be for a spec that an earlier release has stored, without `Spec.input_digest`.
     """
     key, old = _DECLARATIONS + command.schedule.encode(), standing(txn, command.schedule)
     # A schedule without a record may be from before release 3.0, which recorded no puts. Assume that code has put its
@@ -106,6 +107,11 @@ def admit(txn: Transaction, command: PutSchedule, new: str, current: str) -> boo
         if record.known:
             declarations.store(txn, key, record._replace(is_overridden=new != record.known[-1]))
         return True
+    if not record.source:
+        # The known settings are the assumed ones. Their digest covers less of the input, and may stand for these.
+        record = record._replace(
+            known=[new if each == as_in_2_0 else each for each in record.known]
+        )
     if command.source == REGISTRY:
         is_repeated = command.decided_at == old.decided_at
         # An outdated decision changes nothing, and a repeated one does not undo an operator's edit.

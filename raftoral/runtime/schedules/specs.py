@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.advice.time_zones import DEFAULT_ZONE, zone_advice
 from raftoral.advice.usage import explains_arguments
-from raftoral.codec import normalize_packed, pack_record, pack_value
+from raftoral.codec import exact_digest, normalize_packed, pack_record, pack_value, unpack
 from raftoral.errors import InvalidInput, UsageError
 from raftoral.ids import Millis
 from raftoral.interface.operations.arguments import check_argument
@@ -112,6 +112,17 @@ def stored_form(spec: SpecView, data: bytes, parameters: str) -> Spec:
     )
 
 
+def input_digest(data: bytes) -> str:
+    """Return the `Spec.input_digest` of a packed input, before encryption.
+
+    The order of a map is left out. It may differ at each start of the same code, which must not end an operator's edit.
+    """
+    exact, normalized = (
+        exact_digest(unpack(each), ordered=False) for each in (data, normalize_packed(data))
+    )
+    return "" if exact == normalized else exact
+
+
 def in_use(spec: SpecView, arguments: Collection[str]) -> list[str]:
     """Return those of a put's optional ``arguments`` whose settings in ``spec`` are not at their defaults."""
     values = {name: (getattr(spec, key), getattr(_DEFAULTS, key)) for name, key in _FIELDS.items()}
@@ -197,9 +208,9 @@ class Schedule(DeclaredSchedule):
         self.id, self.name, self.version = op.id, spec.name, spec.version
         self.workflow = workflow if isinstance(workflow, Workflow) else None
         # The nodes compare their declarations by this digest, so it must be the same in every process. Hence the input
-        # and the labels go into it in a canonical form.
+        # and the labels go into it in a canonical form. The order of a map that is built from a set varies.
         settings = spec.plain() | {
-            "input": normalize_packed(pack_value(spec.input)),
+            "input": exact_digest(unpack(pack_value(spec.input)), ordered=False),
             "labels": encode_labels(spec.labels),
         }
         self.digest = sha256(pack_record([*settings.values(), spec.parameters])).hexdigest()[:32]
