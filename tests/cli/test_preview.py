@@ -2,8 +2,8 @@
 
 import json
 import re
-from dataclasses import dataclass
-from datetime import timedelta
+from dataclasses import dataclass, field, make_dataclass
+from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 from io import StringIO
 from pathlib import Path
@@ -12,6 +12,8 @@ import pytest
 
 from raftoral import (
     BlockingNode,
+    CallWorkflow,
+    Checkpoint,
     Compute,
     ContinueAsNew,
     Flow,
@@ -289,3 +291,85 @@ registry = Registry.of(count)
         node.run("count", 2, id="c")
         assert main(["versions", "preview", "counts_2.py", "--node", node.node.url]) == 0
     assert "counts_2.py:5 step: 1 of 1\n      c  1 -> 3" in capsys.readouterr().out
+
+
+@dataclass
+class Charge:
+    """Has the fields of `Refund`."""
+
+    cents: int = 500
+
+
+@dataclass
+class Refund:
+    """Has the fields of `Charge`."""
+
+    cents: int = 500
+
+
+DearerCharge = make_dataclass("Charge", [("cents", int, field(default=900))])
+NOON = datetime(2027, 1, 1, 12, tzinfo=UTC)
+NOON_ELSEWHERE = NOON.astimezone(timezone(timedelta(hours=-5)))
+
+
+@activity("book", idempotent=True)
+def book(_entry: Charge | datetime) -> None:
+    """Takes one class of record."""
+
+
+@activity("book_either", idempotent=True)
+def book_either(_entry: Charge | Refund) -> None:
+    """Takes two classes that a recorded call cannot tell apart."""
+
+
+def outcome_of(use, old, new, given=None):
+    """Return the outcome of a run that has used the value ``old``, on code that uses ``new``."""
+
+    def release(value):
+        declared = type(value)
+
+        @durable("kid")
+        def kid(_entry: declared) -> Flow[None]:
+            yield from Sleep("1ms")
+
+        @durable("fees")
+        def fees(_given: Charge | None) -> Flow[declared | None]:
+            if use == "child":
+                yield from CallWorkflow("kid", kid, value)
+            elif use == "checkpoint":
+                yield from Checkpoint("fee", value)
+            elif use != "result":
+                yield from Compute("book", use, value).allow_changed_arguments()
+            return value if use == "result" else None
+
+        return fees, kid
+
+    fees, kid = release(old)
+    world = World(Registry.of(fees, kid, book, book_either), real=True)
+    world.start(fees, given)
+    world.run()
+    (outcome,) = preview(release(new)[0], [FinishedRun("run", [world.exported()])]).outcomes
+    return outcome.value
+
+
+@pytest.mark.parametrize("use", ["result", "child", "checkpoint", book])
+def test_a_changed_default_is_a_difference(use):
+    assert outcome_of(use, Charge(), Charge()) == "same"
+    assert outcome_of(use, Charge(), DearerCharge()) == "differs"
+    assert outcome_of(use, Charge(1), Charge(2)) == "differs"
+    assert outcome_of(use, Charge(900), DearerCharge()) == "same"
+
+
+@pytest.mark.parametrize("use", ["result", "child", "checkpoint"])
+def test_another_class_zone_or_order_is_a_difference(use):
+    assert outcome_of(use, Charge(), Refund()) == "differs"
+    assert outcome_of(use, NOON, NOON_ELSEWHERE) == "differs"
+    assert outcome_of(use, {"a": 1, "b": 2}, {"b": 2, "a": 1}) == "differs"
+
+
+def test_a_call_whose_class_or_zone_is_not_recorded_cannot_be_judged():
+    assert outcome_of(book_either, Charge(), Refund()) == "unknown"
+    assert outcome_of(book, NOON, NOON_ELSEWHERE) == "unknown"
+    assert outcome_of(book, NOON, NOON) == "same"
+    # The code passes on its input, which the history has with its class.
+    assert outcome_of(book_either, Charge(), Charge(), given=Charge()) == "same"

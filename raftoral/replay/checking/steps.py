@@ -30,6 +30,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, assert_never
 
 from raftoral.errors import NonDeterminismError
 from raftoral.ids import Millis
+from raftoral.replay.calls.packing import has_same_values
 from raftoral.replay.display.describe import describe_call
 from raftoral.replay.display.text import short
 from raftoral.replay.effects import SleepUntil
@@ -293,14 +294,21 @@ class Yielded(NamedTuple):
 
 
 def yielded_steps(
-    run_id: RunId, begin: Begin, history: Sequence[bytes], respond: Respond | None = None
+    run_id: RunId,
+    begin: Begin,
+    history: Sequence[bytes],
+    respond: Respond | None = None,
+    *,
+    is_exact: bool = False,
 ) -> Yielded:
     """Return the steps that the code yields now.
 
     Each step gets the answer recorded under its path, even if its arguments have changed. The code stops at the
     first step that has no recorded answer. With ``respond``, the handlers of updates are called again.
+
+    A step gets its recorded arguments if a replay would tolerate the difference. With ``is_exact``, it keeps its own.
     """
-    return _Lookahead(run_id, begin, history, respond).walk()
+    return _Lookahead(run_id, begin, history, respond, is_exact=is_exact).walk()
 
 
 class _Lookahead:
@@ -311,8 +319,15 @@ class _Lookahead:
     """
 
     def __init__(
-        self, run_id: RunId, begin: Begin, history: Sequence[bytes], respond: Respond | None
+        self,
+        run_id: RunId,
+        begin: Begin,
+        history: Sequence[bytes],
+        respond: Respond | None,
+        *,
+        is_exact: bool,
     ) -> None:
+        self._is_exact = is_exact
         self._respond = respond
         self._responses: list[tuple[int, UpdateAnswered]] = []
         events = [decode(data) for data in history]
@@ -389,7 +404,12 @@ class _Lookahead:
         """
         for _, event in self._answers.get(wait.path, ()):
             if isinstance(event, ActivityEnded) and isinstance(wait, WorkWait):
-                return replace(wait, call=event.call) if matches_end(wait, event) else wait
+                is_same = (
+                    has_same_values(wait.call, event.call)
+                    if self._is_exact
+                    else matches_end(wait, event)
+                )
+                return replace(wait, call=event.call) if is_same else wait
         return wait
 
     def _feed_yielded(self) -> bool:
@@ -399,7 +419,8 @@ class _Lookahead:
             return False
         data, line = yielded
         event = decode(data)
-        if recorded := self._yielded.get((type(event), getattr(event, "path", ""))):
+        recorded = self._yielded.get((type(event), getattr(event, "path", "")))
+        if recorded and not self._is_exact:
             # A replay tolerates some differences between a yielded event and the recorded one (`repeats`). In that
             # case, build the step from the recorded event, so that the comparison reports no difference either.
             candidate = recorded.popleft()

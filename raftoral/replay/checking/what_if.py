@@ -25,7 +25,7 @@ import re
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from raftoral.codec import unpack_trusted
+from raftoral.codec import exact_digest, unpack_trusted
 from raftoral.replay.checking.steps import (
     CLOSED,
     END,
@@ -38,9 +38,9 @@ from raftoral.replay.checking.steps import (
     steps_by_branch,
     yielded_steps,
 )
+from raftoral.replay.checking.unrecorded import unrecorded_part
 from raftoral.replay.history import CallbackOpened, RunStarted, TimerStarted, decode
 from raftoral.values import instant_of, span_of
-from raftoral.values.tagged import is_equivalent
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -124,7 +124,7 @@ def what_if(past: Past, begin: Begin, parameters: Parameters, respond: Respond) 
     events = [*map(decode, past.history)]
     old = {step.name: step for step in recorded_steps(events)}
     # Run the new code on the recorded results. `now.steps` is what it has yielded.
-    now = yielded_steps(past.run_id, begin, past.history, respond)
+    now = yielded_steps(past.run_id, begin, past.history, respond, is_exact=True)
     limits = _Limits(past, events)
     found: list[Difference] = []
     # A new step has no event, so it is reported just after the last step that has one.
@@ -156,10 +156,18 @@ def what_if(past: Past, begin: Begin, parameters: Parameters, respond: Respond) 
         Difference(line="", what=f"{_name(each)} is no longer taken", position=each.position)
         for each in dropped
     )
-    # Nothing differs, but a time limit could not be compared. So the run cannot be counted as the same.
-    if not found and limits.why_unknown:
-        return WhatIf(Outcome.UNKNOWN, found, limits.why_unknown)
+    # Nothing differs, but a time limit or an argument could not be compared. So the run cannot be counted as the same.
+    if not found and (why := limits.why_unknown or _why_unknown(now.steps, past.history)):
+        return WhatIf(Outcome.UNKNOWN, found, why)
     return WhatIf(Outcome.DIFFERS if found else Outcome.SAME, found)
+
+
+def _why_unknown(steps: Sequence[Step], history: Sequence[bytes]) -> str:
+    """Return why the history cannot show that one of the activities has got the same arguments, or ""."""
+    for step in steps:
+        if step.call and (part := unrecorded_part(step.call, history)):
+            return f"{step.line}: the history does not record {part} in the call of {_name(step)}"
+    return ""
 
 
 def _name(step: Step) -> str:
@@ -188,7 +196,7 @@ def _changed_values(old: Step, new: Step, parameters: Parameters) -> Iterator[Di
     if old.kind not in (new.kind, WAIT):
         yield Difference(new.line, _name(new), old.position, old.text, new.text)
     # `arguments` is None if the history does not show them, as for an activity that has only failed attempts.
-    elif old.arguments is not None and old.arguments != new.arguments:
+    elif old.arguments is not None:
         for field, was, now in _changed_fields(old, new, parameters(new.call) if new.call else ()):
             yield Difference(new.line, _name(new) + field, old.position, was, now)
 
@@ -212,7 +220,8 @@ def _changed_fields(old: Step, new: Step, names: Sequence[str]) -> Iterator[tupl
         else:
             yield from _leaves(old_value, new_value, "")
     elif old.kind in ("compute", "ask"):
-        yield from _changed_call(unpack_trusted(was), unpack_trusted(now), names)
+        if was != now:
+            yield from _changed_call(unpack_trusted(was), unpack_trusted(now), names)
     else:
         # For a group of parallel branches, the arguments are the number of branches.
         yield from _leaves(was, now, " branches" if old.kind == "branches" else "")
@@ -246,7 +255,7 @@ def _arguments(old: Any, new: Any, names: Sequence[str] = ()) -> Iterator[tuple[
 
 def _leaves(old: Any, new: Any, at: str) -> Iterator[tuple[str, Any, Any]]:
     """Yield the place, the old value and the new value of each innermost difference between two values."""
-    if is_equivalent(old, new):
+    if exact_digest(old) == exact_digest(new):
         return
     if isinstance(old, dict) and isinstance(new, dict) and old.keys() == new.keys():
         inner = [each for key in old for each in _leaves(old[key], new[key], f"{at}.{key}")]

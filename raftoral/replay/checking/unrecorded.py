@@ -1,0 +1,77 @@
+"""Finds what an activity gets from its arguments, and its recorded call does not show.
+
+A recorded call has the values of fields, but no classes, and its times are in UTC. So ``book(Charge(500))`` and
+``book(Refund(500))`` leave the same record, and a preview cannot tell from that which of them a run has made.
+"""
+
+from __future__ import annotations
+
+from datetime import UTC
+from types import UnionType
+from typing import TYPE_CHECKING, Any, get_args
+
+from raftoral.codec import pack
+from raftoral.convert.exact import write_unverified
+from raftoral.convert.hints import hints_of
+from raftoral.convert.layouts import layout_of
+from raftoral.convert.validators import nested_types
+from raftoral.values import INT_MAX
+from raftoral.values.tagged import Moment, Tagged
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from raftoral.replay.effects import Invocation
+
+
+def unrecorded_part(call: Invocation, history: Sequence[bytes]) -> str:
+    """Describe a class or a time zone in a call that may have been another one in the recorded run, or return "".
+
+    A value that the history has elsewhere, as in the run's input or a step's result, counts as passed on from there.
+    """
+    for value in _tagged_parts(write_unverified([*call.args, *dict(call.kwargs).values()])):
+        part = ""
+        if type(value) is Moment and value.tzinfo not in (None, UTC):
+            part = "the zone of a time"
+        elif call.function and (twin := _twin_of(type(value.source), call.function)):
+            part = f"whether it is {type(value.source).__name__} or {twin}"
+        if part:
+            packed = pack(value, floats=True, bytes_max=INT_MAX)
+            if not any(packed in event for event in history):
+                return part
+    return ""
+
+
+def _tagged_parts(value: Any) -> Iterator[Tagged]:
+    """Yield the tagged values in a stored value, at any depth."""
+    if isinstance(value, Tagged):
+        yield value
+    if isinstance(value, dict | list):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _tagged_parts(item)
+
+
+def _twin_of(kind: type, function: Callable[..., Any]) -> str:
+    """Return the name of a class with the fields of the record ``kind`` that a function takes in its place, or ""."""
+    if (layout := layout_of(kind)) is None:
+        return ""
+    for choices in _choices(function):
+        if kind not in choices:
+            continue
+        for other in filter(None, map(layout_of, choices)):
+            has_same_fields = (other.types(), other.constants) == (layout.types(), layout.constants)
+            if has_same_fields and other.name != layout.name:
+                return other.name
+    return ""
+
+
+def _choices(function: Callable[..., Any]) -> Iterator[list[type]]:
+    """Yield the classes that each place in a function's parameters admits: those of a union, and their subclasses."""
+    declared = (kind for name, kind in hints_of(function).items() if name != "return")
+    for place in (part for kind in declared for part in nested_types(kind, in_records=True)):
+        members = get_args(place) if isinstance(place, UnionType) else (place,)
+        classes = [each for each in members if isinstance(each, type) and layout_of(each)]
+        # The loop also visits the subclasses that it appends.
+        for each in classes:
+            classes += each.__subclasses__()
+        yield classes
