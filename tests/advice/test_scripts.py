@@ -5,6 +5,7 @@ import re
 import shlex
 import subprocess
 import sys
+from dataclasses import dataclass
 
 import pytest
 
@@ -12,6 +13,7 @@ from raftoral import (
     BlockingNode,
     Client,
     Compute,
+    ReceiveSignal,
     Registry,
     RunConflict,
     RunHeld,
@@ -144,3 +146,35 @@ def test_a_command_beside_a_stopped_folder_says_how_to_start_it(script, tmp_path
         finally:
             started.terminate()
     assert "raftoral resolve stopped price" in shown.stdout
+
+
+@dataclass
+class Charge:
+    """Has the fields of `Refund`."""
+
+    cents: int
+
+
+@dataclass
+class Refund:
+    """Has the fields of `Charge`."""
+
+    cents: int
+
+
+@durable
+def booking(entry: Charge | Refund):
+    """Stay live for a charge."""
+    if isinstance(entry, Charge):
+        yield from ReceiveSignal("go", unattended=True)
+    return type(entry).__name__
+
+
+def test_an_input_of_another_class_is_other_work(script, caplog):
+    with script(booking) as node:
+        node.start(booking, Charge(500))
+    with script(booking) as node:
+        assert node.run(booking, Refund(500)) == "Refund"
+        assert "differs only in a class" in caplog.text
+        with pytest.raises(RunConflict):
+            node.run(booking, Charge(500))

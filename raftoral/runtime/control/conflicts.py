@@ -40,6 +40,7 @@ if TYPE_CHECKING:
 
     from raftoral.errors import RunConflict
     from raftoral.interface.operations.runs import Start, Update
+    from raftoral.runtime.base.routing import Routing
     from raftoral.runtime.control.starts import Starts
     from raftoral.runtime.history.histories import Histories
     from raftoral.values import Value
@@ -61,7 +62,7 @@ async def is_repeated_start(
     """
     run_id, name = op.id or "", op.workflow
     with suppress(RaftoralError):
-        started = await _first_event(starts, histories, RunId(run_id))
+        started = await first_event(starts.routing, histories, RunId(run_id))
         if started is None or started.name != name:
             return False
         # Build the command that would start the run on its version, only to get the new input in its stored form.
@@ -88,12 +89,12 @@ async def is_repeated_start(
     return False
 
 
-async def _first_event(starts: Starts, histories: Histories, run_id: RunId) -> RunStarted | None:
+async def first_event(routing: Routing, histories: Histories, run_id: RunId) -> RunStarted | None:
     """Return the event that has a run's original input; None if that is no longer stored.
 
     A run begins a new history when it is retried, for example. Its histories are numbered by *generation*, from 0.
     """
-    group = await starts.routing.find_group(run_id)
+    group = await routing.find_group(run_id)
     page = await histories.public_page(group, run_id, generation=0, position=0)
     # If the first history has expired, the page is from a later one, which may have another input.
     if not page.events or page.generation:

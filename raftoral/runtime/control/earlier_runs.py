@@ -13,20 +13,26 @@ Runs are spread over several Raft *groups*, each with its own log and state.
 from __future__ import annotations
 
 import json
+from contextlib import suppress
+from datetime import datetime
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from raftoral.errors import RunConflict
+from raftoral.codec import unpack_trusted
+from raftoral.errors import RaftoralError, RunConflict
 from raftoral.machines import deduplication
 from raftoral.machines.cluster import management
 from raftoral.machines.records import runs
 from raftoral.machines.starts import starting
+from raftoral.runtime.control.conflicts import first_event
+from raftoral.values.tagged import DEFAULTS, outer_tag
 
 if TYPE_CHECKING:
     from raftoral.ids import GroupId, RunId
     from raftoral.interface.operations.runs import Start
     from raftoral.machines.commands import StartRun
     from raftoral.runtime.base.routing import Routing
+    from raftoral.runtime.history.histories import Histories
 
 RUNS_MAX: Final = 10_000
 """How many runs are read at a start. A node with more belongs to no script."""
@@ -35,8 +41,9 @@ RUNS_MAX: Final = 10_000
 class EarlierRuns:
     """The runs that were unfinished when this node started. All methods must be called on the node's loop."""
 
-    def __init__(self, routing: Routing) -> None:
+    def __init__(self, routing: Routing, histories: Histories) -> None:
         self._routing = routing
+        self._histories = histories
         self._unread: dict[GroupId, int] = {}
         """The groups that have yet to apply the log that they started with, each with its last index."""
         self._ids: dict[str, dict[bytes | str, list[RunId]]] = {}
@@ -108,10 +115,24 @@ class EarlierRuns:
         # Other nodes have joined since the start, so this is a cluster and no script.
         if not self._is_alone():
             return
-        quoted = json.dumps(ids[0], ensure_ascii=False)
-        others = f", and so were {len(ids) - 1:,} more" if len(ids) > 1 else ""
+        # The digests ignore classes and time zones, so `Refund(500)` has found the runs of `Charge(500)` too.
+        equal = [each for each in [*ids] if not await self._has_other_types(each, command.input)]
+        # A concurrent call may have been refused for these runs meanwhile.
+        if not ids:
+            return
+        if not equal:
+            # The script may also have renamed a class, and would then repeat its work. So name the run.
+            op.screening.warn(
+                [
+                    f"run {ids[0]} was unfinished when this node started, and its input differs only in a class or a "
+                    "time zone. Unless it was stopped, it continues beside this one"
+                ]
+            )
+            return
+        quoted = json.dumps(equal[0], ensure_ascii=False)
+        others = f", and so were {len(equal) - 1:,} more" if len(equal) > 1 else ""
         problem = (
-            f"run {ids[0]} has the same workflow and input, and was unfinished when this node started{others}. "
+            f"run {equal[0]} has the same workflow and input, and was unfinished when this node started{others}. "
             "Unless it was stopped, such a run continues by itself, so"
         )
         result = f"To get its result, add `id={quoted}` to this call"
@@ -120,10 +141,38 @@ class EarlierRuns:
         if not op.awaits_new_id:
             op.screening.warn([f"{problem} this start without an id repeats its work. {result}"])
             return
-        # Only the first equal call is refused. Both digests share this list, so it is emptied for both.
-        ids.clear()
+        # Only the first equal call is refused. Both digests share this list, so the runs leave it for both.
+        refused_for = {*equal}
+        ids[:] = [each for each in ids if each not in refused_for]
         # A caller that may not read the data of runs gets errors without the text that they quote. `quoting("")` says
         # that this one quotes none.
         raise RunConflict(
             f"{problem} another would repeat its work. {result}. To start another all the same, pass a new `id`"
         ).quoting("")
+
+    async def _has_other_types(self, run_id: RunId, given: bytes) -> bool:
+        """Return whether a run's input has other classes or zones than ``given``. False if it cannot be read."""
+        with suppress(RaftoralError):
+            started = await first_event(self._routing, self._histories, run_id)
+            return started is not None and _differs_in_type(started.input, unpack_trusted(given))
+        return False
+
+
+def _differs_in_type(old: object, new: object) -> bool:
+    """Return whether two stored values have another class or time zone in a place that both have.
+
+    Values are not compared. A fix may change a default or a validator, and the script's call still means the same work.
+    It may also add an annotation, which turns plain data into an object.
+    """
+    tags = {tag for tag in map(outer_tag, (old, new)) if tag and not tag.startswith(DEFAULTS)}
+    if len(tags) > 1:
+        return True
+    if isinstance(old, dict) and isinstance(new, dict):
+        return any(_differs_in_type(old[key], new[key]) for key in old.keys() & new.keys())
+    if isinstance(old, list) and isinstance(new, list):
+        return any(map(_differs_in_type, old, new))
+    if isinstance(old, datetime) and isinstance(new, datetime):
+        # `extra` has the name of the zone.
+        zones = [(each.utcoffset(), getattr(each, "extra", None)) for each in (old, new)]
+        return zones[0] != zones[1]
+    return False
