@@ -4,8 +4,8 @@ A queue can limit the calls that share a *key*, for example to two at once for e
 of ``ship(order)`` gets the key ``order.seller``, and no step can forget it. `key_of` reads the key of one call, and
 `check` finds a misspelt path when the activity is registered.
 
-The path starts with a parameter. Each further name is an attribute, or the key of a map, since a call from a `.rwf`
-workflow has plain data. Messages name the path and types, and never a value.
+The path starts with a parameter. Each further name is an attribute, or the key of a map, since an argument may be
+plain data. Messages name the path and types, and never a value.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from raftoral.advice.wording import did_you_mean
 from raftoral.caches import by_callable
 from raftoral.convert import signature_of
 from raftoral.convert.annotations import resolve
+from raftoral.convert.arguments import convert_arguments, converted_parameters, read_argument
 from raftoral.errors import InvalidInput, UsageError
 from raftoral.replay.effects.queues import queue_key
 from raftoral.replay.topic_ids import key_text
@@ -96,6 +97,19 @@ def key_of(call: Invocation, parameters: Parameters, path: str) -> str:
         raise InvalidInput(
             f"that is {found} in this call, and a key is a text, an integer or a UUID"
         ) from None
+
+
+def converted_key_of(call: Invocation, function: Callable[..., Any], path: str) -> str:
+    """Like `key_of` for a call by name, whose plain data is first converted to the type that ``function`` declares."""
+    args, kwargs = convert_arguments(
+        function,
+        call.args,
+        dict(call.kwargs),
+        read=lambda _, stored, name: read_argument(function, stored, name),
+        unconverted=converted_parameters(function) - {path.partition(".")[0]},
+    )
+    converted = dataclasses.replace(call, args=args, kwargs=tuple(kwargs.items()))
+    return key_of(converted, parameters_of(function), path)
 
 
 def check(activity: Activity[Any, Any]) -> None:

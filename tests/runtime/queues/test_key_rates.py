@@ -2,10 +2,14 @@
 
 import asyncio
 from dataclasses import dataclass
+from datetime import date
+from uuid import UUID
 
 import pytest
+from pydantic import BaseModel, Field
 
 from raftoral import Compute, Flow, Now, Queue, Registry, UsageError, activity, durable
+from raftoral.registry.loader import Loader
 from raftoral.testing import World
 from tests.runtime.virtual_node import virtual_node
 from tests.virtual import in_virtual_time
@@ -159,3 +163,32 @@ def test_a_wrong_rate_is_refused(rate):
     """A key's record holds the time of each start, so the rate has a bound."""
     with pytest.raises(UsageError, match="rate_per_key"):
         Queue(name="q", rate_per_key=rate)
+
+
+class Booking(BaseModel):
+    """Its raw data has another name for the key."""
+
+    account: UUID = Field(alias="accountId")
+    day: date | None = None
+
+
+ACCOUNT = UUID(int=0xABC)
+
+
+@pytest.mark.parametrize(
+    ("path", "form", "raw", "key"),
+    [
+        ("booking.account", None, {"accountId": ACCOUNT.hex.upper()}, str(ACCOUNT)),
+        ("booking.account", "plain", {"account": "A"}, "A"),
+        # The attempt reports invalid data.
+        ("booking.account", None, {"account": "A"}, "A"),
+        # A date is no key, but its text is.
+        ("booking.day", None, {"accountId": ACCOUNT.hex, "day": "2027-01-01"}, "2027-01-01"),
+    ],
+)
+def test_a_call_by_name_has_the_key_that_its_function_gets(path, form, raw, key):
+    @activity("book", queue=CARRIER, key=path, arguments=form)
+    def book(booking: Booking) -> None:
+        """Is never called."""
+
+    assert Loader(Registry.of(book)).place_of(Compute("step", "book", raw)).key == key
