@@ -46,7 +46,7 @@ class Receiver:
 
 @dataclass(frozen=True, slots=True)
 class ClassHandler:
-    """A `try` or a `with` in ``function`` that picks out a step's failure by its class, as ``except Declined`` does.
+    """An `except` in ``function`` that is meant for a step's failure.
 
     ``body`` has the statements that it guards, and ``classes`` is the expression for the class or classes.
     """
@@ -77,14 +77,12 @@ class Mail:
         """The function that was read first, which is the workflow's."""
         self.uses: dict[ast.AST, list[Function]] = {}
         """The functions that each expression calls or names."""
-        # The last three attributes are not about messages, but about handlers such as `except Declined`, where a step
-        # has declared `raises(Declined)`. `raftoral.lint.traps` sets them, and `class_handlers` reads them.
+        # The last two attributes are not about messages. `raftoral.lint.traps` sets them for
+        # `raftoral.replay.missed_handlers`.
         self.caught: list[ClassHandler] = []
-        """The handlers that certainly rely on matching such a class."""
-        self.also_caught: list[ClassHandler] = []
-        """Those that have no handler for all failures of steps around them in their own function."""
-        self.guarded: set[Function] = set()
-        """The functions whose callers have that general handler. Their entries in `also_caught` do not count."""
+        """The handlers such as ``except Declined`` that only a step's declared error can reach."""
+        self.general: list[ClassHandler] = []
+        """The handlers such as ``except WorkflowFailed`` that take the failure of any step, and have no `raise`."""
 
     def add(self, other: Mail) -> None:
         """Add what was read in other functions."""
@@ -93,13 +91,7 @@ class Mail:
         self.entry = self.entry or other.entry
         self.uses |= other.uses
         self.caught += other.caught
-        self.also_caught += other.also_caught
-        self.guarded |= other.guarded
-
-    def class_handlers(self) -> list[ClassHandler]:
-        """Return the handlers that rely on the class of a step's failure, which a run of release 2.0 does not get."""
-        unguarded = (each for each in self.also_caught if each.function not in self.guarded)
-        return [*self.caught, *unguarded]
+        self.general += other.general
 
     def read(self, names: Names, *, flow: bool) -> None:
         """Add the receivers in one function. ``flow`` is true if the function yields effects."""

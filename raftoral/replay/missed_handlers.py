@@ -8,7 +8,9 @@ would not run, and the order would fail and undo its steps.
 However the run has come to its code, the interpreter delivers that failure. So it checks there, and suspends the branch
 as at a bug. The failure is not raised, so code with a corrected handler can replay the history and continue.
 
-If the history has gone on from the failure already, as on a node of release 2.0, a replay raises it as that node did.
+Only a handler that the lint of release 2.0 has refused counts: an `except` for a class that the other code of its `try`
+cannot raise. So a program of that release never parks here. If the history has gone on from the failure, the handler
+has been added since, and the replay reports a mismatch, as after any other edit that changes the past.
 """
 
 from __future__ import annotations
@@ -36,10 +38,12 @@ def park_reason(failure: WorkflowFailed, classes: str) -> str:
 
 
 def frames_around(branch: Branch) -> Iterator[FrameType]:
-    """Yield the frames through which an error may leave a branch, with those of the branches that have opened it."""
+    """Yield the frames that an error in a branch may pass, innermost first, and on through the branch's parents."""
+    frames: list[FrameType] = []
     generator: Any = branch.generator
     while (frame := getattr(generator, "gi_frame", None)) is not None:
-        yield frame
+        frames.append(frame)
         generator = generator.gi_yieldfrom
+    yield from reversed(frames)
     if branch.join is not None:
         yield from frames_around(branch.join.parent)

@@ -170,30 +170,33 @@ TESTED = f"try: {STEP}\nexcept WorkflowFailed as error:\n    "
 @pytest.mark.parametrize(
     ("body", "needs_classes"),
     [
-        (guard(OWN), True),
-        (guard(f"card.refresh(); {STEP}"), True),
-        (guard(OWN, "(Expired, Declined)").replace("except", "except*"), True),
-        (guard(STEP, "Alias"), True),
-        (guard(STEP, "ERRORS"), True),
-        (guard(OWN, more="\nexcept WorkflowFailed: raise"), True),
-        (guard("check(card); yield from Parallel('p', pay(), pay())"), True),
-        ("yield from careful(card)", True),
-        (f"with suppress(Declined):\n    {STEP}", True),
-        (f"{TESTED}return isinstance(error, Declined)", True),
-        (f"{TESTED}match error:\n        case Declined(): pass", True),
-        (guard(OWN, more=FAILED), False),
-        (guard(OWN, "(Declined, WorkflowFailed)"), False),
-        (guard(guard(OWN), "WorkflowFailed"), False),
-        (guard(f"try: {STEP}\nexcept WorkflowFailed: raise Declined from None"), False),
-        (guard("yield from careful(card)", "WorkflowFailed"), False),
-        (guard("check(card); yield from Parallel('p', pay(), pay()).tolerate()"), False),
-        (guard("card[0]; yield from Compute('b', 'b').raises(LookupError)", "KeyError"), False),
-        (guard("check(card); yield from Compute('b', 'b').raises(*card)"), False),
-        (guard(OWN) + "  # raftoral: allow RPY28 because the step fails the run", False),
+        (guard(STEP), True),
+        (guard(STEP, more=FAILED), True),
+        (guard(STEP).replace("except", "except*"), False),
+        (guard(STEP, "(Declined, WorkflowFailed)"), False),
+        (guard(STEP) + "  # raftoral: allow RPY28 because the step fails the run", False),
+        (guard(OWN), False),
+        (guard(f"card.refresh(); {STEP}"), False),
+        (guard(OWN, "(Expired, Declined)").replace("except", "except*"), False),
+        (guard(STEP, "Alias"), False),
+        (guard(STEP, "ERRORS"), False),
+        (guard(OWN, more="\nexcept WorkflowFailed: raise"), False),
+        (guard("check(card); yield from Parallel('p', pay(), pay())"), False),
+        ("yield from careful(card)", False),
+        (f"with suppress(Declined):\n    {STEP}", False),
+        (f"{TESTED}return isinstance(error, Declined)", False),
+        (f"{TESTED}match error:\n        case Declined(): pass", False),
     ],
 )
 def test_a_workflow_that_needs_the_newest_rules(body, needs_classes, tmp_path):
-    """One that handles the step's failure as a `WorkflowFailed` does not."""
+    """Only one that the lint of release 2.0 has refused does."""
     [flow] = [each for each in load_workflows(str(write(body, tmp_path))) if each.name == "w"]
     mail = Registry.of(flow).mailboxes["w", 1]._lint_result
-    assert bool(mail.class_handlers()) == needs_classes
+    assert bool(mail.caught) == needs_classes
+
+
+def test_no_handler_needs_the_newest_rules_without_the_lint(tmp_path):
+    """Release 2.0 has run such code."""
+    file = write(guard(STEP), tmp_path)
+    [flow] = [each for each in load_workflows(str(file)) if each.name == "w"]
+    assert not Registry.of(flow, lint=False).mailboxes["w", 1]._lint_result.caught

@@ -8,6 +8,7 @@ import pytest
 from raftoral import (
     CallWorkflow,
     Compute,
+    NonDeterminismError,
     Parallel,
     Registry,
     Saga,
@@ -54,6 +55,21 @@ def pay():
     yield from Compute("charge", charge)
 
 
+def try_to_pay(way: str):
+    """Take the failure before the caller's handler, or pass it on."""
+    if way == "nearer":
+        try:
+            yield from Parallel("try", pay=Compute("charge", charge))
+        except WorkflowFailed:
+            yield from Compute("noted", note)
+    else:
+        try:
+            yield from Compute("loud", charge)
+        except WorkflowFailed as error:
+            if error.name == "Declined":
+                raise
+
+
 @durable
 def order(way: str):
     """Catch the failure by its class in several ways, or not at all."""
@@ -67,8 +83,16 @@ def order(way: str):
             yield from Compute("tested", charge)
         except WorkflowFailed as error:
             return isinstance(error, Declined)
+    if way == "own":
+        try:
+            yield from Compute("limited", charge)
+            raise Declined  # noqa: TRY301
+        except Declined:
+            return "limit"
     try:
-        if way == "child":
+        if way.startswith("nearer"):
+            yield from try_to_pay(way)
+        elif way == "child":
             yield from CallWorkflow("pay", payment)
         elif way == "branch":
             yield from Parallel("both", pay=Compute("charge", charge), note=Compute("note", note))
@@ -78,6 +102,8 @@ def order(way: str):
             yield from Compute("step", charge, way == "other class")
     except Declined:
         return "dunning"
+    except WorkflowFailed:
+        return "failed"
 
 
 @pytest.fixture(autouse=True)
@@ -99,7 +125,7 @@ def has_ended(events):
 async def test_it_parks_only_where_a_handler_would_be_missed():
     """It can be cancelled there, and its history then replays."""
     async with virtual_node(REGISTRY) as node:
-        for way in ("step", "child", "branch", "saga", "suppress", "test"):
+        for way in ("step", "child", "branch", "saga", "nearer-raise"):
             await node.start(order, way, id=way)
             reason = (await node.reaches(way, "parked", 30)).reason
             assert "`Declined`" in reason
@@ -107,20 +133,29 @@ async def test_it_parks_only_where_a_handler_would_be_missed():
             await node.cancel(way)
             await node.reaches(way, "cancelled", 30)
             assert has_ended((await node.history(way)).events)
-        for run_id, way in enumerate(("outside", "other class")):
-            await node.start(order, way, id=f"r{run_id}")
-            await node.reaches(f"r{run_id}", "failed", 30)
 
 
 @virtual
-async def test_a_history_that_has_gone_past_the_failure_replays(monkeypatch):
-    """A node of release 2.0 has compensated the saga."""
+async def test_it_goes_on_otherwise():
+    """Release 2.0 has accepted the handler, or the failure does not get to it."""
+    ends = dict.fromkeys(("outside", "own", "suppress"), "failed")
+    ends |= dict.fromkeys(("other class", "test", "nearer"), "completed")
+    async with virtual_node(REGISTRY) as node:
+        for number, (way, end) in enumerate(ends.items()):
+            await node.start(order, way, id=f"r{number}")
+            await node.reaches(f"r{number}", end, 30)
+
+
+@virtual
+async def test_a_handler_around_a_failure_of_the_past_is_an_incompatible_edit(monkeypatch):
+    """Code without that handler has compensated the saga."""
     async with virtual_node(REGISTRY) as node:
         with monkeypatch.context() as patch:
             patch.setattr(type(REGISTRY.mailboxes["order", 1]), "missed_handler", lambda *_: "")
             await node.start(order, "saga", id="r")
-            await node.reaches("r", "failed", 30)
-        assert has_ended((await node.history("r")).events)
+            await node.reaches("r", "completed", 30)
+        with pytest.raises(NonDeterminismError, match="`Declined`"):
+            has_ended((await node.history("r")).events)
 
 
 @virtual
