@@ -312,40 +312,84 @@ def test_an_earlier_run_keeps_its_reading(rules, kind, raw, read):
 
 @dataclass
 class Parcel:
-    """Its field is stored in another form than JSON has."""
+    """Its fields are stored in another form than JSON has."""
 
     sent: date
+    price: Decimal
+    seen: datetime
+    weights: tuple[float, ...]
 
 
 class Parcels(Page[Parcel]):
+    """Release 2.0 lost the argument, but not the type of the other key."""
+
+    due: date
+
+
+class Fee(BaseModel):
+    """Its validator changes its own output."""
+
+    amount: Annotated[int, AfterValidator(lambda euros: euros * 100)]
+
+
+class Fees(Page[Fee]):
     """Release 2.0 lost the argument."""
 
 
+PARCEL = {"sent": "2026-01-02", "price": "1.50", "seen": "2026-01-02T03:04:05.000006+01:00"}
+
+
 @durable
-def load_parcels() -> Flow[Parcels]:
+def load_parcels(count: int) -> Flow[Parcels]:
     """Return raw data."""
     yield from Sleep("1s")
-    return {"item": {"sent": "2026-01-02"}}
+    return {"item": PARCEL | {"weights": [0.1] * count}, "due": "2026-02-03"}
 
 
 @durable
-def list_parcels() -> Flow[str]:
+def list_parcels(count: int) -> Flow[str]:
     """Show what the child's result is read as."""
     yield from Sleep("1m")
-    return repr((yield from CallWorkflow("load", load_parcels))["item"])
+    return repr((yield from CallWorkflow("load", load_parcels, count)))
 
 
+@durable
+def load_fees() -> Flow[Fees]:
+    """Return raw data."""
+    yield from Sleep("1s")
+    return {"item": {"amount": 2}}
+
+
+@durable
+def list_fees() -> Flow[str]:
+    """Show what the child's result is read as."""
+    yield from Sleep("1m")
+    return repr((yield from CallWorkflow("load", load_fees))["item"])
+
+
+@pytest.mark.parametrize("count", [1, 20_000])
 @virtual
-async def test_an_earlier_parent_gets_a_childs_result_in_the_form_of_the_child(monkeypatch):
-    """It never gets a `dict` of converted fields, which no release gives otherwise."""
+async def test_an_earlier_parent_gets_json_from_a_new_child(count, monkeypatch):
+    """A child of release 2.0 has given it the same."""
     async with virtual_node(Registry.of(list_parcels, load_parcels)) as node:
         with monkeypatch.context() as patch:
             patch.setattr(Starts, "rules", lambda _: RELEASE_2_0)
-            await node.start(list_parcels, id="old")
-            assert (await node.reaches("old", "completed", 90)).result == "{'sent': '2026-01-02'}"
-            await node.start(list_parcels, id="mixed")
-        result = (await node.reaches("mixed", "completed", 90)).result
-        assert result == repr(Parcel(date(2026, 1, 2)))
+            await node.start(list_parcels, count, id="old")
+            expected = (await node.reaches("old", "completed", 90)).result
+            await node.start(list_parcels, count, id="mixed")
+        is_same = (await node.reaches("mixed", "completed", 90)).result == expected
+        assert is_same
+        assert "'sent': '2026-01-02'" in expected
+
+
+@virtual
+async def test_an_earlier_parent_gets_no_json_that_would_be_converted_again(monkeypatch):
+    """Whoever got ``{"amount": 200}`` from the parent would read 20,000 cents."""
+    async with virtual_node(Registry.of(list_fees, load_fees)) as node:
+        with monkeypatch.context() as patch:
+            patch.setattr(Starts, "rules", lambda _: RELEASE_2_0)
+            await node.start(list_fees, id="mixed")
+        assert (await node.reaches("mixed", "completed", 90)).result == "Fee(amount=200)"
 
 
 Cents = Annotated[int, AfterValidator(lambda euros: euros * 100)]
