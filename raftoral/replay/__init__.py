@@ -17,7 +17,7 @@ call's result. After a crash, a replay runs the code again, and matches the two.
   commit in a database.
 - `doubt`: what may happen while it is unknown whether an attempt has done its work.
 - `errors/`, `stored_failures`, `attempt_outcomes`: classifying and storing errors; whether an attempt did its work.
-- `declared_errors`: the class by which workflow code catches a failure.
+- `declared_errors`, `missed_handlers`: the class by which workflow code catches a failure; runs that lack it.
 - `bugs`, `origins`: bugs in workflow code; which step caused a run's failure.
 - `checking/`: whether a history fits other code, and where it diverges.
 - `activity/`: what an attempt uses: its context, parts and stream.
