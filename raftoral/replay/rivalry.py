@@ -90,21 +90,9 @@ def rival_branches(
             branch = join.parent
 
 
-def rivals_of_sleep(replay: Replay, path: str) -> Iterator[MessageWait]:
-    """Yield the `rival_waits` of a timer whose branch can win, unless it runs beside a step, which it may limit."""
-
-    def only_sleeps(branch: Branch) -> bool:
-        is_working = any(isinstance(each.blocked, _WORK) for each in live_branches(branch))
-        return not is_working and _may_win(branch)
-
-    return rival_waits(replay, path, only_sleeps)
-
-
-def rival_waits(
-    replay: Replay, path: str, ends: Callable[[Branch], bool] = lambda _branch: True
-) -> Iterator[MessageWait]:
-    """Yield the waits for a message in the `rival_branches` of a wait."""
-    for rival in rival_branches(replay, path, ends):
+def rival_waits(replay: Replay, path: str) -> Iterator[MessageWait]:
+    """Yield the rivals of a wait that are waiting for a message."""
+    for rival in rival_branches(replay, path):
         # That is the rival and the branches nested in it. `blocked` is what each is waiting for.
         for branch in live_branches(rival):
             wait = branch.blocked
@@ -167,9 +155,9 @@ def deciding_messages(replay: Replay, path: str) -> Messages:
     return NO_MESSAGES.union(*map(_deciding, rival_branches(replay, path, _may_win)))
 
 
-def surely_beats(replay: Replay, path: str, own: MessageWait) -> bool:
-    """Return whether the success of the timer or the step at ``path`` surely ends a race that ``own`` is in."""
-    rivals = [*rival_branches(replay, own.path)]
+def surely_beats(replay: Replay, path: str, other: str) -> bool:
+    """Return whether the success of the wait at ``path`` surely ends a race that the wait at ``other`` is in."""
+    rivals = [*rival_branches(replay, other)]
     for waiting in replay.branches_at(path):
         branch = waiting
         # Walk outwards for as long as the end of a branch is the end of its race, and of the branch around that.

@@ -312,8 +312,9 @@ def sleep_then_ship():
 
 
 def poll():
-    for _ in range(3):
+    for _ in range(30):
         yield from Sleep("2s")
+        yield from Compute(None, renew).best_effort()
 
 
 def limited_reminder():
@@ -329,8 +330,8 @@ THIRD = {
         "withdrawn",
     ),
     "step": (lambda: Compute("ship", work, 5).best_effort(), "withdrawn"),
-    "step after a sleep": (sleep_then_ship, "signed"),
-    "sleeps": (poll, "signed"),
+    "step after a sleep": (sleep_then_ship, "withdrawn"),
+    "sleeps that renew a lease": (poll, "signed"),
 }
 
 
@@ -348,11 +349,31 @@ def three_ways(third: str):
 @pytest.mark.parametrize("third", THIRD)
 @virtual
 async def test_a_third_branch_does_not_pass_a_message_that_waits(third):
-    async with virtual_node(Registry.of(three_ways, work)) as node:
+    BEATS.clear()
+    async with virtual_node(Registry.of(three_ways, work, renew)) as node:
         await started(node, three_ways, third)
         await node.signal("r", "sign")
         await node.signal("r", "withdraw")
         assert (await node.reaches("r", "completed", 30)).result == THIRD[third][1]
+    assert len(BEATS) >= 4 or "lease" not in third
+
+
+@durable
+def refunding():
+    won = yield from Race(
+        "race", signed=limited_reminder(), withdrawn=ship_after_withdrawal(), due=Sleep("5s")
+    )
+    return won.name
+
+
+@virtual
+async def test_a_waiting_message_that_cannot_win_stays_unread():
+    async with virtual_node(Registry.of(refunding, work)) as node:
+        await started(node, refunding)
+        await node.signal("r", "sign")
+        await node.signal("r", "withdraw")
+        assert (await node.reaches("r", "completed", 30)).result == "due"
+        assert "withdraw" in str((await node.show("r")).unread)
 
 
 THREE_WAYS = """
