@@ -38,7 +38,7 @@ class ByHand:
         await self.site.client.start("one", "work", [], id=run_id)
         await asyncio.sleep(0.2)
         (order,) = await self.exchange(1, take=(1, 0))
-        self.order = protocol.decode(protocol.ORDERS, order)
+        self.order, self.sent = protocol.decode(protocol.ORDERS, order), order
         self.job = self.order.job
         return self
 

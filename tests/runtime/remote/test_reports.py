@@ -8,7 +8,7 @@ import pytest
 
 from raftoral import Forbidden, InvalidInput, LimitExceeded
 from raftoral.api.connections import ConnectionLimiter
-from raftoral.codec import Sealed, pack
+from raftoral.codec import Sealed, pack, unpack_record
 from raftoral.errors import SessionEnded
 from raftoral.interface.operations.cluster import AddToken
 from raftoral.replay.rules import CURRENT, RELEASE_2_0
@@ -46,6 +46,8 @@ async def test_a_worker_is_told_only_rules_that_it_knows(tmp_path):
         current = await ByHand(site).take("other", protocol.KNOWS_RULES + NONCE_END)
         told = [JobRequest(*each.order.request).rules for each in (earlier, current)]
         assert told == [RELEASE_2_0.number, CURRENT.number]
+        _job, request, *_ = unpack_record(earlier.sent[1:])
+        assert len(request) == 21, "release 2.0 refuses further fields"
 
 
 @in_virtual_time

@@ -11,7 +11,7 @@ types in its own function's annotations (`read_arguments`).
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NamedTuple, Self, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from raftoral.codec import pack, unpack, unpack_trusted
 from raftoral.convert import EXACT_VALUES, fast, holds_objects, result_as
@@ -120,8 +120,8 @@ class JobRequest(NamedTuple):
             doubts_escaped_keys=context.doubts_escaped_keys,
         )
 
-    def for_release_2_0(self) -> Self:
-        """Return the request for a worker of release 2.0, which knows neither newer rules nor the check of rows."""
+    def for_release_2_0(self) -> tuple[Any, ...]:
+        """Return the fields to send to a worker of release 2.0, which knows no newer rules and no check of rows."""
         key, info = self.key, self.info
         default_key = f"{self.run_id}/{self.key_generation}/{self.path}"
         # A step without a key of its own gets the default key. Newer rules shorten and escape that (`fit_key`), and a
@@ -134,7 +134,9 @@ class JobRequest(NamedTuple):
         # which only asks the database whether the step has committed, the field has a real failure and must stay.
         if info is not None and info.failure and not info.probe:
             info = info._replace(failure=pack(None))
-        return self._replace(rules=min(self.rules, RELEASE_2_0.number), key=key, info=info)
+        request = self._replace(rules=min(self.rules, RELEASE_2_0.number), key=key, info=info)
+        # It refuses a request with more fields than it knows.
+        return request[: self._fields.index("doubts_escaped_keys")]
 
     def labels(self) -> Attempting:
         """Return what identifies the attempt in log records and for interceptors."""
