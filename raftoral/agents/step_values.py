@@ -28,7 +28,7 @@ from collections import deque
 from contextlib import suppress
 from decimal import Decimal
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, cast, get_origin
 
 import pydantic_core
 
@@ -37,7 +37,7 @@ from raftoral.codec import pack_value, unpack_trusted
 from raftoral.convert import EXACT_VALUES, Unreadable, from_json, hints_of, to_json
 from raftoral.convert.arguments import binds, map_arguments, read_argument
 from raftoral.convert.layouts import layout_of
-from raftoral.convert.validators import checked_annotations
+from raftoral.convert.validators import checked_annotations, nested_types
 from raftoral.errors import InvalidInput, UsageError
 from raftoral.values.tagged import (
     BUILTIN,
@@ -122,7 +122,7 @@ def _public(value: Any) -> Any:
 
 
 def check_classes(tool: str, function: Callable[..., Any], needs: Mapping[str, bool]) -> None:
-    """Raise `UsageError` if a function declares no type for an argument that `needs_class`, as ``needs`` says.
+    """Raise `UsageError` if a function declares no class for an argument that `needs_class`, as ``needs`` says.
 
     It would get a `dict`, and a step or a child to which it passes that would validate it for the second time.
     """
@@ -131,12 +131,16 @@ def check_classes(tool: str, function: Callable[..., Any], needs: Mapping[str, b
         hints = hints_of(function)
         _, kinds = map_arguments(function, (), needs, lambda _, name: hints.get(name, Any))
     for name, kind in kinds.items():
-        if needs[name] and kind in (Any, object):
+        if needs[name] and not any(map(layout_of, _classes_in(kind))):
             raise UsageError(
-                f"the function for {tool!r} in `tools` declares no type for `{name}`, so it would get plain data, "
+                f"the function for {tool!r} in `tools` declares no class for `{name}`, so it would get plain data, "
                 f"which changes if it is validated again. Annotate `{name}` with the tool's type, in a `def` that "
                 "has this parameter"
             )
+
+
+def _classes_in(kind: Any) -> list[Any]:
+    return [get_origin(each) or each for each in nested_types(kind, in_records=False)]
 
 
 def _read(function: Callable[..., Any], name: str, stored: Any, shown: Any) -> Any:

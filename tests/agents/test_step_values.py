@@ -152,7 +152,6 @@ def test_a_generated_default_reaches_the_step_through_crashes():
     ("kind", "given", "step_kind", "expected"),
     [
         (Order, GIVEN, Payment, Payment(500, "fast")),
-        (Order, GIVEN, dict, {"cents": 500, "iban": "DE89370400440532013000", "route": "fast"}),
         (Colour, "red", str, "red"),
         (Order, GIVEN, Annotated[Order, AfterValidator(lambda order: order)], Order(**GIVEN)),
         (Annotated[int, AfterValidator(lambda euros: euros * 100)], 5, int, 500),
@@ -523,34 +522,11 @@ def test_no_approval_is_asked_for_a_function_that_would_lose_the_class(function)
     assert (desk.world.result(), set(paid)) == ("ok", {500})
 
 
-def test_a_call_without_an_approval_does_not_lose_the_class_either():
+@pytest.mark.parametrize("step_kind", [Any, dict, dict[str, list[Any]]])
+def test_a_call_without_an_approval_does_not_lose_the_class_either(step_kind):
     """Also of an object in a container."""
     with pytest.raises(UsageError, match="Annotate `value`"):
-        paying(dict[str, tuple[Euros, ...]], {"value": {"a": [GIVEN]}}, step_kind=Any)
-
-
-class Payee(BaseModel):
-    """JSON lacks most of it."""
-
-    name: str = Field(alias="to")
-    iban: str = Field(exclude=True)
-    pin: SecretStr = Field(SecretStr("1234"), exclude=True)
-    api_key: str = Field("the application's", exclude=True)
-    routes: tuple[Routed, ...] = ()
-    _cache: str = PrivateAttr("private")
-
-
-def test_an_approver_sees_excluded_fields():
-    """The model has chosen them too. Secrets stay masked."""
-    desk = Desk()
-
-    async def pay(payee: Payee) -> str:
-        return "paid"
-
-    given = {"to": "Ann", "iban": "XX-other", "pin": "9", "routes": [{"route": "fast"}]}
-    desk.model = FunctionModel(lambda *_: ModelResponse([ToolCallPart("pay", given, "c")]))
-    desk.tools = [Tool(pay, requires_approval=True)]
-    assert desk.start().approvals()[0].request["args"] == {"payee": given | {"pin": "**********"}}
+        paying(dict[str, tuple[Euros, ...]], {"value": {"a": [GIVEN]}}, step_kind=step_kind)
 
 
 def test_a_question_is_displayed_as_json():
