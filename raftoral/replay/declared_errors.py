@@ -116,7 +116,7 @@ def _field(error: _DeclaredFailure, name: str) -> Any:
     annotations = (annotations_of(kind) for kind in _original_classes(error))
     kind = next((each[name] for each in annotations if name in each), Any)
     packed = stored_attributes(error).get(name)
-    problem = "only its plain data is stored. Raise the error's own class, with a small value of the annotated class"
+    problem = "only its plain data is stored. Raise the error's own class, and annotate the classes in its value"
     if packed is None:
         # The exception had plain data here, or the failure was made from a name and details, as by an operator.
         value: Any = error.details[name]

@@ -55,7 +55,7 @@ def _twin_of(kind: type, function: Callable[..., Any]) -> str:
     """Return the name of a class with the fields of the record ``kind`` that a function takes in its place, or ""."""
     if (layout := layout_of(kind)) is None:
         return ""
-    for choices in _choices(function):
+    for choices in _choices(kind, function):
         if kind not in choices:
             continue
         for other in filter(None, map(layout_of, choices)):
@@ -65,12 +65,15 @@ def _twin_of(kind: type, function: Callable[..., Any]) -> str:
     return ""
 
 
-def _choices(function: Callable[..., Any]) -> Iterator[list[type]]:
+def _choices(kind: type, function: Callable[..., Any]) -> Iterator[list[type]]:
     """Yield the classes that each place in a function's parameters admits: those of a union, and their subclasses."""
     declared = (kind for name, kind in hints_of(function).items() if name != "return")
     for place in (part for kind in declared for part in nested_types(kind, in_records=True)):
         members = get_args(place) if isinstance(place, UnionType) else (place,)
         classes = [each for each in members if isinstance(each, type) and layout_of(each)]
+        # Most classes with a subclass are passed as themselves, so that alone raises no doubt.
+        if classes == [kind]:
+            continue
         # The loop also visits the subclasses that it appends.
         for each in classes:
             classes += each.__subclasses__()
