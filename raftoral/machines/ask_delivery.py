@@ -36,7 +36,7 @@ from raftoral.machines.base import (
 )
 from raftoral.machines.context import Refused, check_slot, unpack_value
 from raftoral.machines.records import purged_runs, runs
-from raftoral.machines.runs import mail
+from raftoral.machines.runs import mail, signal_mail, update_mail
 from raftoral.machines.topics import subscriptions
 from raftoral.replay import history
 from raftoral.replay.asks import DELIVERY_ERRORS
@@ -205,13 +205,13 @@ def _conclude(context: CommandContext, waiter: Waiter, result: Result) -> None:
         # Suppose that a cart's timer has just fired, and the run is about to complete without reading this signal. The
         # signal is marked, so that its sender can be told that it came too late. But this sender is told of a success
         # here, which must stay true, so clear the mark.
-        if mail.is_after_timer(result):
-            mail.acknowledge_signal(context.txn, waiter.target, waiter.id)
+        if signal_mail.is_after_timer(result):
+            signal_mail.acknowledge_signal(context.txn, waiter.target, waiter.id)
         waiters.reply(context, waiter, ok=True, value=_PACKED_NONE)
     else:
         # An update. It may already have its response, if this ask is a duplicate.
         waiters.add(context.txn, waiter)
-        mail.reply_to_waiter(context, waiter.target, waiter.id)
+        update_mail.reply_to_waiter(context, waiter.target, waiter.id)
 
 
 def _await_end(context: CommandContext, waiter: Waiter) -> None:
@@ -247,7 +247,7 @@ def _withdraw(
     # An ask that was overtaken has not been delivered. But before a retry, the same step may have delivered it under
     # another message number, and `_follow_earlier` then replies for that one.
     never_arrived = has_overtaken_ask and not _follow_earlier(context, waiter, apply)
-    is_withdrawn = never_arrived or mail.withdraw_update(context, waiter.target, waiter.id)
+    is_withdrawn = never_arrived or update_mail.withdraw_update(context, waiter.target, waiter.id)
     # If the sender awaits a reply and the update was already read, the waiter stays until the response.
     if not awaits:
         waiters.remove(context.txn, waiter)

@@ -51,7 +51,7 @@ class Signaled(NamedTuple):
     outcome: str
     """``delivered``, or ``seen`` for a duplicate."""
     timing: str = ""
-    """`mail.AFTER_TIMER` if a timer had just fired, so that the run may never receive the signal."""
+    """`signal_mail.AFTER_TIMER` if a timer had just fired, so that the run may never receive the signal."""
 
 
 class SentWithStart(NamedTuple):

@@ -23,7 +23,7 @@ from raftoral.machines.asks import asks
 from raftoral.machines.base import ok_result
 from raftoral.machines.context import check_sealed, kept_packed, unpack_canonical
 from raftoral.machines.records import runs
-from raftoral.machines.runs import mail, restored_runs
+from raftoral.machines.runs import mail, restored_runs, signal_mail
 from raftoral.machines.topics import hubs, receipts, subscriptions
 from raftoral.replay import topic_ids
 
@@ -58,7 +58,7 @@ def receive(
         return
     # A hub takes no other signal, and no update.
     if not isinstance(command, commands.SignalWithStart) or command.name != topic_ids.EVENT:
-        raise mail.hub_error(hub.id)
+        raise signal_mail.hub_error(hub.id)
     # A long, unencrypted payload stays as bytes, which spares every member its decoding. For any other payload,
     # `packed` is None.
     packed = kept_packed(context, command.payload)
@@ -68,7 +68,7 @@ def receive(
     if hub.encrypted:
         check_sealed(hub, payload)
     # Remember the event's id, so that a second publication of it is recognized.
-    mail.record_event_id(context.txn, hub.id, command.signal_id)
+    signal_mail.record_event_id(context.txn, hub.id, command.signal_id)
     # An entry that was written before the cluster supported this feature must have the effect that it had then, or the
     # replicas would differ.
     if context.supports("bounded_topics"):
@@ -104,7 +104,7 @@ def deliver_event(context: CommandContext, command: commands.DeliverEvent) -> Re
     # A duplicate. In the subscriber's mailbox, an event is a signal with the event's id.
     if mail.SIGNAL.find(txn, run_id, command.event_id) is not None:
         return ok_result("seen")
-    mail.deliver_event(context, run, command)
+    signal_mail.deliver_event(context, run, command)
     return ok_result("delivered")
 
 

@@ -5,7 +5,8 @@ they are about:
 
 - The layers of `RunOwner`: `state`, `settlements`, `attempts`, `handovers` and `advancing`. `protocol` has its inputs
   and actions, and `in_flight` the events that it has proposed.
-- Failed steps: `failure_table`, `holds`, `hold_causes`, `held_runs`, `endings`, `inconclusive` and `fences`.
+- Ended attempts and failed steps: `attempt_events`, `failure_table`, `holds`, `hold_causes`, `held_runs`, `endings`,
+  `inconclusive` and `fences`.
 - Attempts without an outcome: `losses`, `interruptions`, `stops` and `terminations`.
 - Races between messages and timers: `mailboxes`, `barrier`, `outbox_timers` and `overdue_dates`.
 - Updates, and steps on other runs: `updates`, `snapshot`, `layouts` and `asks`.

@@ -26,7 +26,7 @@ from raftoral.codec import normalize_packed, pack, pack_record
 from raftoral.ids import Position
 from raftoral.machines.children import lineage
 from raftoral.machines.records import runs
-from raftoral.machines.runs import callbacks, restored_runs
+from raftoral.machines.runs import callback_tokens, restored_runs
 from raftoral.replay import history
 
 if TYPE_CHECKING:
@@ -53,8 +53,8 @@ def derive(key: bytes, run: Run, path: str, request: bytes) -> str:
     # `generation` numbers the run's histories: it grows when the run continues as new or is retried.
     # ``request`` stands for what the callback answers: digests of an approval's request, or of the run's inputs.
     subject = pack_record([run.id, lineage.of_run(run), run.generation, path, request])
-    secret = hmac.digest(key, subject, "sha256")[: callbacks.SECRET_BYTES]
-    return callbacks.Token(run.id, run.generation, path, secret).encode()
+    secret = hmac.digest(key, subject, "sha256")[: callback_tokens.SECRET_BYTES]
+    return callback_tokens.Token(run.id, run.generation, path, secret).encode()
 
 
 def input_of(reader: Reader, run: Run) -> bytes:

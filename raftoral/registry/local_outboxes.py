@@ -35,7 +35,7 @@ def remove(holder: object) -> None:
 
 
 def services() -> list[Any] | None:
-    """Return the object that delivers each outbox, a `relay.Service`; None if no node runs here."""
+    """Return the object that delivers each outbox, a `service.Service`; None if no node runs here."""
     running = _running.copy().values()
     if not any(is_node for is_node, _ in running):
         return None

@@ -16,7 +16,7 @@ from functools import wraps
 from typing import TYPE_CHECKING, Any
 
 from raftoral.errors import UsageError
-from raftoral.owner.decisions import timeout_failure
+from raftoral.owner.attempt_events import timeout_failure
 from raftoral.replay.doubt import Halt
 from raftoral.replay.effects import Span, as_span, invocation_of
 from raftoral.runtime.execution.activities import django_support

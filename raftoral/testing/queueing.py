@@ -24,7 +24,7 @@ from raftoral.ids import NO_NODE, Millis, RunId
 from raftoral.machines.children import children
 from raftoral.machines.commands import AskPermits, TendQueues
 from raftoral.machines.declarations import CALLER
-from raftoral.machines.queues import key_rates, queues
+from raftoral.machines.queues import grants, key_rates, queue_limits, queues
 from raftoral.machines.records import runs
 from raftoral.registry import queue_warnings
 from raftoral.replay.effects.queues import Limits
@@ -125,7 +125,9 @@ class WorldQueues:
         # Suppose that version 2 of a workflow has raised the limit, and a run of version 1 still states the old one.
         # That run `defers`: it must not replace the limits that other code has declared.
         defers = run is not None and run.version != self._newest(run.name)
-        self._propose(queues.command_for(name, limits, declared=True, source=source, defers=defers))
+        self._propose(
+            queue_limits.command_for(name, limits, declared=True, source=source, defers=defers)
+        )
 
     # -------------------------------------------------------------- whole runs
     def run_in_queue(self, start: StartRun, place: Place) -> StartRun:
@@ -211,7 +213,7 @@ class WorldQueues:
         delays, self._delays = self._delays, []
         if not (requests or releases or delays):
             # Nothing to send. But a rate limit may allow more permits by now, which `TendQueues` grants.
-            if is_due := bool(self._declared) and queues.may_grant(self._reader, now):
+            if is_due := bool(self._declared) and grants.may_grant(self._reader, now):
                 # `TendQueues` can also end expired sessions, but the world's never expires, so the lists are empty.
                 self._propose(TendQueues(sessions=[], renewals=[]))
             return is_due

@@ -7,6 +7,7 @@ is a second table, in which the application commits starts and signals for a *re
 | --- | --- |
 | access to a database | `database`, `background_calls`, `text`, `keepalives` |
 | a step commits once | `steps`, `calls`, `rows`, `locks`, `outside_writes`, `abandoned` |
+| a node's background tasks | `service` |
 | the outbox | `outbox`, `relay`, `sending`, `row_updates`, `hints`, `refused_rows` |
 | timers and the outbox | `answers`, `watermarks`, `commit_dates` |
 | Django's tasks | `task_rows`, `task_relay` |

@@ -130,7 +130,7 @@ def test_a_parked_run_continues_on_amended_code(start):
     assert node.wait("2", 60).status == "completed"
     refusal(node.run, "claim", 3, id="3", timeout=60)
     write(1)
-    follow(refusal(node.deploy, CLAIM.format(1, "n")), "registry/catalog.py: amend", FILE)
+    follow(refusal(node.deploy, CLAIM.format(1, "n")), "registry/catalog_changes.py: amend", FILE)
     assert node.wait("3", 60).result == 3
 
 

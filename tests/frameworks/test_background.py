@@ -13,7 +13,7 @@ from sqlalchemy.util import await_only
 from raftoral import BlockingNode, Flow, Registry, durable
 from raftoral.runtime.monitoring import background_tasks
 from raftoral.sqlalchemy import Transactions
-from raftoral.transactions import abandoned, background_calls, locks, outbox, relay
+from raftoral.transactions import abandoned, background_calls, locks, outbox, relay, service
 from tests.frameworks.fences import Bank, plain
 from tests.frameworks.urls import new_url
 from tests.waiting import until
@@ -97,7 +97,7 @@ def silent_pool(engine, *, is_async=False):
 def test_delivery_and_purge_leave_a_silent_pool(shop, monkeypatch, caplog, is_async):
     """Each loses one connection to it."""
     monkeypatch.setattr(background_calls, "RESPONSE_S", 0.1)
-    monkeypatch.setattr(relay, "SCAN_RESPONSE_S", 0.1)
+    monkeypatch.setattr(service, "SCAN_RESPONSE_S", 0.1)
     engine = source = sa.create_engine(shop.url)
     if is_async:
         source = create_async_engine(shop.url.replace("sqlite:", "sqlite+aiosqlite:"))
@@ -113,7 +113,7 @@ def test_delivery_and_purge_leave_a_silent_pool(shop, monkeypatch, caplog, is_as
 
 def test_a_purge_skips_a_replica(shop, monkeypatch, caplog):
     """It logs nothing and `doctor` has no note, whereas another error names the database."""
-    monkeypatch.setattr(relay, "REPORT_EVERY_S", 0.02)
+    monkeypatch.setattr(service, "REPORT_EVERY_S", 0.02)
     shop.start("a")
     shop.query("update raftoral_outbox set state = 'delivered', updated_at = 1")
     url = shop.url.replace("sqlite:///", "sqlite:///file:") + "?mode=ro&uri=true"

@@ -442,7 +442,7 @@ def test_a_closed_cluster_delivers_only_the_rows_that_it_has_lost(shop, tmp_path
 @pytest.mark.parametrize("shop", ["sqlite", "postgres", "mariadb"], indirect=True)
 def test_doctor_fails_while_another_cluster_delivers(shop, tmp_path, monkeypatch, caplog):
     """The node stays ready, and the warning ends by itself."""
-    deliver, doctor = relay._Relay.deliver_pending, ["doctor", "--node", str(tmp_path / "one")]
+    deliver, doctor = relay.Relay.deliver_pending, ["doctor", "--node", str(tmp_path / "one")]
     with node_of([shop.sql], data=tmp_path / "one") as one:
         shop.start("own")
         cluster, is_idle = one.status().cluster, threading.Event()
@@ -453,7 +453,7 @@ def test_doctor_fails_while_another_cluster_delivers(shop, tmp_path, monkeypatch
             is_idle.set()
             return await asyncio.sleep(0.02, 0.0)
 
-        monkeypatch.setattr(relay._Relay, "deliver_pending", only_other)
+        monkeypatch.setattr(relay.Relay, "deliver_pending", only_other)
         until(is_idle.is_set)
         with node_of([shop.sql]) as other:
             until(other.reopen)

@@ -26,6 +26,7 @@ from raftoral.transactions import (
     outbox,
     primaries,
     relay,
+    service,
     standbys,
     task_rows,
 )
@@ -113,7 +114,7 @@ class Shop:
 @pytest.fixture
 def shop(request, monkeypatch):
     """Return a shop on PostgreSQL, or on the server that the test asks for."""
-    monkeypatch.setattr(relay, "REPORT_EVERY_S", 0.05)
+    monkeypatch.setattr(service, "REPORT_EVERY_S", 0.05)
     monkeypatch.setattr(relay, "POLL_S", 0.05)
     monkeypatch.setattr(primaries, "FIRST_DELAY_S", 0.1)
     monkeypatch.setattr(primaries, "LONGEST_DELAY_S", 0.4)

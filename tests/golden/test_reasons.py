@@ -106,10 +106,10 @@ PHRASES = [
     ("has already run", "replay/display/text.py", "machines/records/park_kinds.py"),
     (", and {more} more", "owner/core.py"),  # Read by `interface.explanations`.
     (loader.NOT_REGISTERED, "machines/reasons.py"),
-    ("no {what} within ", "owner/decisions.py"),  # Read by the REPL.
+    ("no {what} within ", "owner/attempt_events.py"),  # Read by the REPL.
     (
         " cannot be stored",
-        "owner/decisions.py",
+        "owner/attempt_events.py",
         "replay/calls/packing.py",
         "interface/explanations.py",
     ),

@@ -25,11 +25,11 @@ def check_queues(state: MemoryKeyValue) -> None:
     """Check that queues count the calls that wait and hold permits, within their limits."""
     counted = [
         Counter(unpack_record(data)[0] for _, data in state.scan(prefix))
-        for prefix in (queues._GRANTED, queues._WAITING)
+        for prefix in (queues.GRANTED, queues.WAITING)
     ]
     known = {each.name: each for each in queues.queues(state)}
     assert {*counted[0], *counted[1]} <= known.keys()
-    tickets = [queues._Ticket(*unpack_record(data)) for _, data in state.scan(queues._GRANTED)]
+    tickets = [queues.Ticket(*unpack_record(data)) for _, data in state.scan(queues.GRANTED)]
     for name, queue in known.items():
         assert queue.starting == sum(each.awaits_start for each in tickets if each.queue == name)
         assert [queue.granted, queue.waiting] == [each[name] for each in counted]

@@ -15,7 +15,7 @@ from raftoral.machines.children.children import Parent
 from raftoral.machines.declarations import CALLER, OPERATOR, REGISTRY
 from raftoral.machines.queues import queues
 from raftoral.machines.records import runs
-from raftoral.machines.runs import callbacks, listing
+from raftoral.machines.runs import callback_tokens, listing
 from raftoral.machines.schedules import schedules
 from raftoral.machines.send_queue import Begin, Say
 from raftoral.replay import history
@@ -275,7 +275,7 @@ def some_request(chance: Random) -> str:
 
 def token(run_id: RunId, generation: int, secret: int = 0) -> str:
     """Return the token of a callback; there are two secrets."""
-    return callbacks.Token(run_id, generation, "cb", bytes([secret] * 16)).encode()
+    return callback_tokens.Token(run_id, generation, "cb", bytes([secret] * 16)).encode()
 
 
 def callback(chance: Random, reader: Reader, run_id: RunId) -> bytes:

@@ -16,7 +16,7 @@ from raftoral.errors import UsageError
 from raftoral.machines import commands
 from raftoral.machines.children.children import Parent, parent_of
 from raftoral.machines.context import Refused
-from raftoral.machines.runs.callbacks import token_of
+from raftoral.machines.runs.callback_tokens import token_of
 from raftoral.machines.schedules import schedules
 from raftoral.machines.schedules.schedules import Spec
 from raftoral.machines.send_queue import Begin, Say

@@ -7,7 +7,7 @@ import pytest
 from raftoral.codec import pack
 from raftoral.ids import Index, Version
 from raftoral.machines import commands, deduplication
-from raftoral.machines.runs import mail
+from raftoral.machines.runs import mail, signal_mail, update_mail
 from raftoral.replay.history import (
     ActivityEnded,
     RunEnded,
@@ -37,7 +37,7 @@ def signal(name="go", signal_id="one", payload=1):
 
 def update(name="add", update_id="u", payload=1, sent=None):
     """Return an update of format 4; ``sent`` is its payload before validation."""
-    digest = mail.payload_digest(pack(payload if sent is None else sent))
+    digest = update_mail.payload_digest(pack(payload if sent is None else sent))
     return commands.Update(R, name, update_id, pack(payload), sent=digest)
 
 
@@ -88,11 +88,11 @@ def test_a_signal_is_late_only_if_the_timer_ended_the_code(goes_on):
     """A duplicate gets the same response as the original."""
     group = started()
     group.settle(TimerStarted("go", 1), TimerFired("go"))
-    assert group.apply(signal()) == ["ok", "delivered", mail.AFTER_TIMER]
+    assert group.apply(signal()) == ["ok", "delivered", signal_mail.AFTER_TIMER]
     if goes_on:
         group.settle(ActivityEnded("step", pack(["f", [], {}]), True, None, 1))
     group.settle(DONE)
-    assert mail.is_late(group.state, group.run(), "one") != goes_on
+    assert signal_mail.is_late(group.state, group.run(), "one") != goes_on
     assert group.apply(signal())[:2] == (["ok", "seen"] if goes_on else ["refused", "run_ended"])
 
 
@@ -111,7 +111,7 @@ def test_a_retry_from_before_format_3_receives_accepted_updates_again_and_no_ref
     group.settle(RunEnded("failed", FAILED))
     assert group.apply(commands.RetryRun(R, 0, keeps_refusals=stored_by_0_4))[0] == "ok"
     assert unread(group) == ["update add (accepted)"]
-    assert mail.answer_of(group.state, R, "rejected") == (False, FAILED)
+    assert update_mail.answer_of(group.state, R, "rejected") == (False, FAILED)
     assert group.apply(update(update_id="pending"))[:2] == ["refused", "run_ended"]
 
 

@@ -10,7 +10,7 @@ from raftoral.codec import pack
 from raftoral.ids import Index, RunId, Version
 from raftoral.machines.children.children import Parent
 from raftoral.machines.commands import CountRuns, ReportEnd, StartRun, TendQueues, Terminate
-from raftoral.machines.queues import queues
+from raftoral.machines.queues import grants, queues
 from raftoral.machines.records import parent_index
 from raftoral.machines.runs import listing
 from raftoral.replay.effects.queues import NO_LIMIT
@@ -34,7 +34,7 @@ def granted_until_idle(group: Queues) -> list[list[int]]:
     batches = []
     while True:
         batches.append([each.number for each in group.events if hasattr(each, "number")])
-        if not queues.may_grant(group.state, group.now):
+        if not grants.may_grant(group.state, group.now):
             return batches
         group.apply(TendQueues([], []))
 
@@ -50,7 +50,7 @@ def test_a_backlog_is_admitted_in_batches(limits: dict[str, int], has_keys: bool
         each.set(**{"concurrency": NO_LIMIT, **limits})
     [at_once], batches = granted_until_idle(earlier), granted_until_idle(group)
     assert len(at_once) >= 300
-    assert max(map(len, batches)) == queues.GRANTS_MAX
+    assert max(map(len, batches)) == grants.GRANTS_MAX
     assert [number for batch in batches for number in batch] == at_once
     assert queues.find(group.state, "q") == queues.find(earlier.state, "q")
 
@@ -68,7 +68,7 @@ def test_a_released_permit_does_not_admit_the_whole_backlog() -> None:
     """Many turns share one entry, so each grants only a few."""
     group = with_backlog(9, has_keys=False)
     group.set()
-    assert len(group.say("a", back=(1,))) == queues.GRANTS_MAX - 1 + queues.GRANTS_PER_CALL
+    assert len(group.say("a", back=(1,))) == grants.GRANTS_MAX - 1 + grants.GRANTS_PER_CALL
 
 
 def start(group: Group, run_id: str, schedule: str = "") -> None:

@@ -13,7 +13,7 @@ from raftoral.codec import pack
 from raftoral.ids import Millis, RunId
 from raftoral.machines import commands
 from raftoral.machines.context import Refused
-from raftoral.machines.runs.callbacks import Token, token_of
+from raftoral.machines.runs.callback_tokens import Token, token_of
 from raftoral.replay.history import (
     CallbackEnded,
     CallbackOpened,

@@ -17,7 +17,7 @@ from raftoral.machines.execution import Execution
 from raftoral.machines.placement import preferred_owner, slot_of
 from raftoral.machines.records import purged_runs, runs, search
 from raftoral.machines.retry import reuse
-from raftoral.machines.runs import callbacks, listing, mail, owners
+from raftoral.machines.runs import callbacks, listing, mail, owners, update_mail
 from raftoral.machines.schedules import schedules
 from raftoral.machines.starts import starting
 from raftoral.replay import history
@@ -150,7 +150,7 @@ def compare(state: MemoryKeyValue, model: Model) -> None:
                 assert [tuple(each) for each in stored] == boxes.get(name, [])
         for update_id, (_, told) in theirs.answers.items():
             shown = None if update_id == theirs.behind else told
-            assert mail.answer_of(state, run_id, update_id) == shown
+            assert update_mail.answer_of(state, run_id, update_id) == shown
         assert search.cells(state, run) == theirs.cells
         assert theirs.parts == {
             (path, part): history.decode(data).value  # type: ignore[union-attr]

@@ -23,7 +23,7 @@ from raftoral.ids import Epoch, Index, Millis, Position, RunId, Version
 from raftoral.machines import commands, send_queue
 from raftoral.machines.records import runs
 from raftoral.machines.retry import reuse, truncation
-from raftoral.machines.runs import mail
+from raftoral.machines.runs import update_mail
 from raftoral.registry.python import start_python
 from raftoral.replay import history
 from raftoral.replay.calls.packing import call_bytes
@@ -346,7 +346,7 @@ def test_a_retry_from_before_format_3_puts_what_it_drops_back_into_the_mailbox()
     group.settle(UpdateAnswered("add#0", "u1", 1, True, "yes"), FAILING)
     old_retry(group)
     assert group.kinds() == ["RunStarted", "SignalReceived"]
-    assert mail.answer_of(group.state, R, "u1") is None
+    assert update_mail.answer_of(group.state, R, "u1") is None
     taken = [
         SignalReceived("go#1", "s1", 1),
         SignalReceived("go#2", "s2", 2),

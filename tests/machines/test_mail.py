@@ -8,7 +8,7 @@ from raftoral.codec import pack
 from raftoral.ids import Millis
 from raftoral.machines import commands
 from raftoral.machines.records import runs
-from raftoral.machines.runs import mail
+from raftoral.machines.runs import mail, update_mail
 from raftoral.replay.history import (
     ContinuedAsNew,
     RunEnded,
@@ -35,14 +35,14 @@ def test_an_update_is_answered_once_and_the_answer_stays() -> None:
     assert group.told() == ["Signalled"]
     assert update(group, "u1", 7) == ["ok", "seen"]
     assert runs.oldest_update(group.state, R, "add") == ("u1", 7)
-    assert mail.answer_of(group.state, R, "u1") is None
+    assert update_mail.answer_of(group.state, R, "u1") is None
     assert group.settle(UpdateAnswered("add#0", "u1", 7, True, "taken"))[0] == "ok"
     assert group.told() == ["Answered", "Settled"]
     assert update(group, "u1", 7) == ["ok", "seen"], "the cells that it leads to are to come"
-    assert mail.answer_of(group.state, R, "u1") is None
+    assert update_mail.answer_of(group.state, R, "u1") is None
     assert group.settle(caught_up=True)[0] == "ok"
     assert update(group, "u1", 7) == ["ok", "answered", True, pack("taken")]
-    assert mail.answer_of(group.state, R, "u1") == (True, "taken")
+    assert update_mail.answer_of(group.state, R, "u1") == (True, "taken")
     assert group.settle(UpdateAnswered("add#1", "u1", 7, True, "taken"))[:2] == ["refused", "stale"]
     group.settle(RunEnded("completed", None))
     assert update(group, "u1", 7) == ["ok", "answered", True, pack("taken")]

@@ -17,7 +17,7 @@ from raftoral.machines.commands import (
     Terminate,
 )
 from raftoral.machines.context import CommandContext
-from raftoral.machines.queues import queues
+from raftoral.machines.queues import grants, queues
 from raftoral.machines.rebootstrap import reconcile
 from raftoral.replay.effects import Compute, Queue
 from raftoral.replay.history import RunEnded
@@ -82,9 +82,9 @@ def test_no_more_begin_in_any_time_than_the_rate_says() -> None:
     assert group.say("a", (1,), (2,), (3,), (4,), (5,)) == [1, 2]
     group.now += 600
     group.say("a", back=(1, 2))
-    assert not queues.may_grant(group.state, group.now)
+    assert not grants.may_grant(group.state, group.now)
     group.now += 400
-    assert queues.may_grant(group.state, group.now)
+    assert grants.may_grant(group.state, group.now)
     group.apply(TendQueues([], []))
     assert group.held() == [3, 4]
     group.set(rate=3)

@@ -11,7 +11,7 @@ from raftoral.machines.children import lineage
 from raftoral.machines.children.children import Parent
 from raftoral.machines.queues import queued_runs
 from raftoral.machines.records import runs
-from raftoral.machines.runs import mail
+from raftoral.machines.runs import mail, signal_mail, update_mail
 from raftoral.machines.starts.signal_starts import provisional_defaults
 from raftoral.replay import history as h
 from raftoral.replay.rules import CURRENT
@@ -118,7 +118,7 @@ def test_an_unread_signal_restarts_the_run_in_the_entry_that_completes_it(group,
         lineage.of_run(before),
     )
     assert runs.oldest_update(group.state, R, "u") == ("u1", 1)
-    assert not mail.is_late(group.state, run, "c")
+    assert not signal_mail.is_late(group.state, run, "c")
 
 
 def test_other_unread_signals_restart_nothing(group):
@@ -205,7 +205,7 @@ def test_what_the_end_has_refused_stays_refused(group):
     assert unread(group) == ["again"]
     assert [each.id for each in mail.set_aside_of(group.state, R)] == ["late"]
     assert plain(group, "late")[:2] == ["refused", "run_ended"]
-    assert mail.is_outlived(group.state, R, "u1")
+    assert update_mail.is_outlived(group.state, R, "u1")
     assert runs.oldest_update(group.state, R, "u") is None
 
 

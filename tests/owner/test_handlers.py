@@ -20,7 +20,7 @@ from raftoral.errors import NonDeterminismError
 from raftoral.ids import Index, RunId, Version
 from raftoral.machines import commands
 from raftoral.machines.records import runs
-from raftoral.machines.runs import callbacks, mail
+from raftoral.machines.runs import callback_holders, update_mail
 from raftoral.owner import capacity
 from raftoral.owner.snapshot import Snapshot
 from raftoral.owner.updates import CHECKED_ITEMS_MAX
@@ -181,7 +181,7 @@ def guestbook(size: int):
 def test_an_event_that_overtakes_an_update_does_not_see_its_change(size, rules, rival, monkeypatch):
     """The handler has run by then. The response is that of its second call, if the code still waits."""
     # As before format 10, the result enters the history past the update.
-    monkeypatch.setattr(callbacks, "_has_other_inlets", lambda *_: False)
+    monkeypatch.setattr(callback_holders, "_has_other_inlets", lambda *_: False)
 
     @executors.run
     async def play():
@@ -216,6 +216,6 @@ def test_an_event_that_overtakes_an_update_does_not_see_its_change(size, rules, 
                 == expected
             )
             if rival == "callback":
-                assert mail.answer_of(cluster.leader, R, "u")[:2] == (True, 2)
+                assert update_mail.answer_of(cluster.leader, R, "u")[:2] == (True, 2)
 
     play()

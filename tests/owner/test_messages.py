@@ -25,7 +25,7 @@ from raftoral import (
 from raftoral.codec import pack
 from raftoral.ids import Index, RunId, Version
 from raftoral.machines import commands
-from raftoral.machines.runs import mail
+from raftoral.machines.runs import update_mail
 from raftoral.owner.snapshot import Change, Snapshot
 from raftoral.replay.history import TimerFired, is_kind
 from raftoral.replay.rules import CURRENT
@@ -168,7 +168,7 @@ async def test_a_run_is_replayed_after_a_change_that_cannot_be_reverted():
         cluster.do(commands.Update(R, "u", "u", pack(1), sent=b"digest"))
         cluster.do(commands.Signal(R, "end", "end", pack(None), ordered=True))
         await cluster.ended(R)
-        assert mail.answer_of(cluster.leader, R, "u")[1][0] == "ImpureHandler"
+        assert update_mail.answer_of(cluster.leader, R, "u")[1][0] == "ImpureHandler"
         assert executors.end(cluster, R).value == 0
 
 

@@ -27,7 +27,7 @@ from raftoral import (
 from raftoral.codec import pack
 from raftoral.ids import Index, RunId, Version
 from raftoral.machines import commands
-from raftoral.machines.runs import mail
+from raftoral.machines.runs import update_mail
 from raftoral.owner import capacity
 from raftoral.replay import history as h
 from raftoral.replay.rules import CURRENT, RELEASE_0_4
@@ -159,12 +159,14 @@ async def test_refusals_fill_only_their_share_of_a_history(monkeypatch, limit, r
         start(cluster, single, rules)
         for number in range(20):
             send(cluster, number, 0)
-        await cluster.until(lambda: mail.answer_of(cluster.leader, R, "9"))
+        await cluster.until(lambda: update_mail.answer_of(cluster.leader, R, "9"))
         cluster.lose(cluster.owner(R))
         send(cluster, 20, 7)
         await cluster.ended(R)
         assert executors.end(cluster, R).value == 7
-        assert {mail.answer_of(cluster.leader, R, str(n))[1][0] for n in range(20)} == {"TooLow"}
+        assert {update_mail.answer_of(cluster.leader, R, str(n))[1][0] for n in range(20)} == {
+            "TooLow"
+        }
         refusals = len(cluster.history(R)) - 3
         assert 0 < refusals <= 3
 
@@ -237,7 +239,7 @@ async def test_a_response_follows_the_checkpoints_after_a_recorded_value(value):
         commit, stale = cluster.commit, []
 
         def responses():
-            return {bid for bid in (1, 2) if mail.answer_of(cluster.leader, R, str(bid))}
+            return {bid for bid in (1, 2) if update_mail.answer_of(cluster.leader, R, str(bid))}
 
         def checked(data):
             result = commit(data)

@@ -10,15 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 from raftoral.errors import Cancelled, WorkflowFailed
 from raftoral.ids import Millis, RunId
-from raftoral.owner.decisions import (
-    Begin,
-    Later,
-    Settle,
-    Stop,
-    attempt_event,
-    cancelled_event,
-    decide,
-)
+from raftoral.owner.attempt_events import attempt_event, cancelled_event
+from raftoral.owner.decisions import Begin, Later, Settle, Stop, decide
 from raftoral.replay.calls.packing import pack_result
 from raftoral.replay.effects import (
     RESULT,

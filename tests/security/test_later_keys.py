@@ -33,7 +33,7 @@ from raftoral import (
 )
 from raftoral.codec import Sealed
 from raftoral.errors import CodecFailed
-from raftoral.machines.runs.callbacks import hidden_token
+from raftoral.machines.runs.callback_tokens import hidden_token
 from raftoral.replay import history, sealed_texts
 from raftoral.runtime.base.routing import Routing
 from raftoral.runtime.base.sealing import has_sealed

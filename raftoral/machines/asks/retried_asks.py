@@ -68,10 +68,10 @@ def record(
     new_key: ReusableStep,
     in_doubt: Mapping[str, ReusableStep],
 ) -> None:
-    """Correct the records of the asks in an ended history. Call it after `reuse.record_dropped`.
+    """Correct the records of the asks in an ended history. Call it after `dropped_steps.record_dropped`.
 
     ``new_key`` is the record that gives a step a new key. ``in_doubt`` has the records to keep, which `still_in_doubt`
-    has returned before `reuse.record_dropped` overwrote them.
+    has returned before `dropped_steps.record_dropped` overwrote them.
     """
     dropped = {*cut.dropped}
     for at, event in enumerate(events):

@@ -1,8 +1,8 @@
 """Applies the commands that deploy, amend and retire the versions of workflows.
 
 These functions run in the state machine of group 0, the Raft group with the cluster's metadata. The rules are those of
-`raftoral.registry.catalog`. This module decodes each command, and returns its result for the proposer and its events
-for the node that applies it. A version reaches the catalog in one of two ways:
+`raftoral.registry.catalog_changes`. This module decodes each command, and returns its result for the proposer and
+its events for the node that applies it. A version reaches the catalog in one of two ways:
 
 - `deploy`: a node starts with version 2 of ``order`` in its code, while its peers still have version 1. Version 2 is
   stored as a *draft*, on which no run starts until enough nodes have the code.
@@ -32,7 +32,7 @@ from raftoral.machines.cluster.management import (
     Event,
     Result,
 )
-from raftoral.registry import accepted, catalog
+from raftoral.registry import accepted, catalog, catalog_changes
 from raftoral.registry.definition import Definition
 
 if TYPE_CHECKING:
@@ -73,7 +73,7 @@ def amend(
     keeps_old_code = supports(management.cluster_format(txn), "revisions")
     # The proposer has checked the new code against the code with the hash ``instead_of``. If another amendment has come
     # in between, that check is void, and this one is refused.
-    changed, refusal = catalog.amend(txn, definition, instead_of, keep=keeps_old_code)
+    changed, refusal = catalog_changes.amend(txn, definition, instead_of, keep=keeps_old_code)
     if refusal:
         return refused_result("definition_refused", refusal), ()
     events = (Amended(definition),) if changed else ()
@@ -109,14 +109,14 @@ def deploy(
         # A node that is alone, apart from those that are leaving, has no peer to wait for.
         is_draft = needs_code and replaces_current and len(management.staying_nodes(txn)) > 1
         standing = catalog.Standing(catalog.DRAFT if is_draft else catalog.ACTIVE, now)
-    added, refusal = catalog.add(txn, definition, standing)
+    added, refusal = catalog_changes.add(txn, definition, standing)
     if refusal:
         return refused_result("definition_refused", refusal), ()
     if standing.state == catalog.ACTIVE:
         # Suppose that a user has deployed this Python version with `deploy_all`, before any node had its code. The
         # catalog then has it as a draft already, and `enact` activates that. It leaves a version in any other state
         # alone.
-        catalog.enact(txn, definition.name, definition.version, now)
+        catalog_changes.enact(txn, definition.name, definition.version, now)
     events = (Deployed(definition),) if added else ()
     return ok_result(*results.Deployment(added, log_index=index)), events
 
@@ -135,7 +135,7 @@ def deploy_all(
     standing = catalog.Standing(
         at=now, by=command.by, note=command.note, percent=command.percent, limit=command.limit or ()
     )
-    added, refusal = catalog.add_all(
+    added, refusal = catalog_changes.add_all(
         txn,
         [*map(_definition, command.definitions)],
         command.checked_against,
@@ -163,5 +163,5 @@ def set_standing(
         percent=command.percent,
         limit=command.limit or (),
     )
-    refusal = catalog.set_state(txn, command.name, command.version, new)
+    refusal = catalog_changes.set_state(txn, command.name, command.version, new)
     return (refused_result("definition_refused", refusal) if refusal else ok_result()), ()

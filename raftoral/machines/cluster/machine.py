@@ -49,7 +49,7 @@ from raftoral.machines.cluster.management import (
     Result,
     TopologyChanged,
 )
-from raftoral.registry import catalog, names
+from raftoral.registry import catalog_changes, names
 from raftoral.registry.canary import Outcomes
 
 if TYPE_CHECKING:
@@ -97,7 +97,7 @@ class Management:
                     if by := group_time.set_back(txn, to):
                         # Tokens expire by the real time, without the advances of a development clock.
                         tokens.set_back(txn, to - dev_clock.offset(txn), by)
-                        catalog.set_back(txn, to, by)
+                        catalog_changes.set_back(txn, to, by)
                     return ok_result(by), ()
                 case commands.AdvanceClock() as advance:
                     dev_clock.advance(txn, advance, nodes=len([*management.nodes(txn)]))
@@ -151,10 +151,12 @@ class Management:
                 # Withdraw a version that is on trial, because ``bad`` of ``total`` runs have gone wrong.
                 case commands.RollBack(name, version, since, bad, total):
                     seen = Outcomes(bad, total)
-                    return ok_result(catalog.roll_back(txn, name, version, since, seen, now)), ()
+                    return ok_result(
+                        catalog_changes.roll_back(txn, name, version, since, seen, now)
+                    ), ()
                 # Let new runs start on a version that was stored as a draft.
                 case commands.Enact(name, version):
-                    catalog.enact(txn, name, version, now)
+                    catalog_changes.enact(txn, name, version, now)
                     return ok_result(), ()
                 # A node may run code that was edited without a new version number.
                 case commands.AcceptCode() as accept:

@@ -31,7 +31,7 @@ from raftoral.machines.legacy import retrying, state
 from raftoral.machines.records import runs, search
 from raftoral.machines.runs.appends import end_run
 from raftoral.machines.schedules import schedules
-from raftoral.machines.starts import starting
+from raftoral.machines.starts import id_conflicts
 from raftoral.machines.starts.forks import FORK_BYTES_MAX
 from raftoral.replay import history, legacy
 
@@ -193,8 +193,8 @@ def _start(context: CommandContext, command: commands.StartRun, handlers: Handle
     existing, parent = runs.find(context.txn, command.run_id), parent_of(command.parent)
     if existing is None or parent is None or _is_handled_as_today(existing, command):
         handlers[commands.StartRun](context, command)
-    elif starting.has_same_input(context, existing, command):
-        starting.join(context, existing, command, parent)
+    elif id_conflicts.has_same_input(context, existing, command):
+        id_conflicts.join(context, existing, command, parent)
 
 
 def _acknowledge(context: CommandContext, number: int) -> None:

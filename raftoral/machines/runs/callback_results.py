@@ -8,7 +8,7 @@ here, as the only message of a mailbox of its own, until a branch awaits it and 
 
 A result that loses its race stays here. `raftoral show` lists it, and a retry of the run can still read it.
 
-`raftoral.machines.runs.callbacks` accepts a result, and removes it from here when it enters the history.
+`callback_holders` accepts a result. It is removed from here when it enters the history.
 """
 
 from __future__ import annotations

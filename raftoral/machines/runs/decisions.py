@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from raftoral.machines.base import ok_result
 from raftoral.machines.context import Refused, get_run
 from raftoral.machines.records import approvals
-from raftoral.machines.runs import callbacks
+from raftoral.machines.runs import callback_holders, callbacks
 
 if TYPE_CHECKING:
     from raftoral.ids import RunId
@@ -47,7 +47,7 @@ def decide(context: CommandContext, command: Decide) -> Result:
     callback = callbacks.find(context.txn, run.id, record.path)
     assert callback is not None, "an open approval has its callback"
     # End the callback, with the decision as its result. ``by`` is who has decided.
-    callbacks.complete_step(
+    callback_holders.complete_step(
         context, run, record.path, callback, command.value, ok=True, by=command.by
     )
     decided = record._replace(state=approvals.DECIDED, by=command.by, digests=command.digests)

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftoral.machines import keyspace
 from raftoral.machines.events import Answered
-from raftoral.machines.runs import mail
+from raftoral.machines.runs import mail, update_mail
 from raftoral.replay.history import UpdateAbandoned, UpdateAccepted
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ def accept(context: CommandContext, run: Run, event: UpdateAccepted) -> None:
     """Take an update from its mailbox and open it, unless it got its response before a retry."""
     # Here and below, ``seen`` is the record of the update's id, and `mail.UPDATE` the table of those records. A record
     # has the ``response``, or in ``unanswered`` the reason why there is none.
-    seen = mail.receive_update(context, run, event)
+    seen = update_mail.receive_update(context, run, event)
     mail.UPDATE.put(context.txn, run.id, event.update_id, seen._replace(accepted=event.path))
     _open(context.txn, run.id, event.update_id, event.path)
     # This wakes a sender that waits only until the update is accepted.
@@ -72,7 +72,7 @@ def respond(context: CommandContext, run: Run, event: UpdateResponded) -> Run:
     seen = mail.UPDATE.find(context.txn, run.id, event.update_id)
     # Both ``accepted`` fields are the path of the accepting step.
     if seen is not None and seen.accepted and seen.accepted == event.accepted:
-        mail.store_response(context, run, event.update_id, seen, event.ok, event.value)
+        update_mail.store_response(context, run, event.update_id, seen, event.ok, event.value)
     return run
 
 
@@ -81,7 +81,7 @@ def abandon(context: CommandContext, run: Run, event: UpdateAbandoned) -> Run:
     seen = mail.UPDATE.find(context.txn, run.id, event.update_id)
     if seen is not None and seen.accepted == event.path and seen.response is None:
         seen = seen._replace(unanswered="the branch that held it lost or failed")
-        mail.conclude_update(context, run, event.update_id, seen)
+        update_mail.conclude_update(context, run, event.update_id, seen)
     return run
 
 
@@ -92,8 +92,10 @@ def close_all(context: CommandContext, run: Run, end: str) -> None:
         assert seen is not None, "an open update has a record"
         # A retry may have returned an open update to its mailbox. A run that continues as new can still receive it from
         # there.
-        if not (end == CONTINUED and mail.is_unread_update(context.txn, run.id, seen)):
-            mail.conclude_update(context, run, update_id, seen._replace(unanswered=_REASONS[end]))
+        if not (end == CONTINUED and update_mail.is_unread_update(context.txn, run.id, seen)):
+            update_mail.conclude_update(
+                context, run, update_id, seen._replace(unanswered=_REASONS[end])
+            )
 
 
 def reopen(txn: Transaction, run_id: RunId, kept: Iterable[Event]) -> None:
@@ -121,7 +123,7 @@ def describe(reader: Reader, run_id: RunId) -> list[str]:
         (seen.log_index, f"{seen.name} ({update_id})")
         for update_id in _open_ids(reader, run_id)
         if (seen := mail.UPDATE.find(reader, run_id, update_id))
-        and not mail.is_unread_update(reader, run_id, seen)
+        and not update_mail.is_unread_update(reader, run_id, seen)
     ]
     return [text for _, text in sorted(found)]
 

@@ -33,7 +33,7 @@ from raftoral.machines.events import AlarmSet, RunCreated
 from raftoral.machines.queues import queued_runs
 from raftoral.machines.records import runs, search, start_requests
 from raftoral.machines.runs import owners
-from raftoral.machines.starts import starting, transitions
+from raftoral.machines.starts import id_conflicts, starting, transitions
 from raftoral.replay import history
 from raftoral.replay.errors.failures import failure_of
 from raftoral.replay.stored_failures import failure_message
@@ -122,7 +122,7 @@ def correct(context: CommandContext, command: commands.CorrectStart) -> Result:
             input=command.input,
             parent=command.parent,
         )
-        run = run._replace(name=command.name, input_hash=starting.input_hash(request))
+        run = run._replace(name=command.name, input_hash=id_conflicts.input_hash(request))
         # Store the corrected request. The run stays parked until the leader finds a version that accepts it.
         run = start_requests.park(context.txn, run, request)
         times = runs.event_times(context.txn, old.id)
@@ -176,7 +176,7 @@ def start(context: CommandContext, command: commands.StartParked) -> Result:
     run = run._replace(
         version=accepted.version,
         meaning_hash=accepted.meaning_hash,
-        input_hash=starting.input_hash(accepted),
+        input_hash=id_conflicts.input_hash(accepted),
         catalog_index=accepted.catalog_index,
         search=tuple(accepted.search),
         # `retention` is how long the run is kept after its end. Earlier histories under this id may still be stored,

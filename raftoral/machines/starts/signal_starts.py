@@ -46,7 +46,7 @@ from raftoral.machines.context import (
 from raftoral.machines.events import Parked
 from raftoral.machines.queues import queued_runs
 from raftoral.machines.records import runs, search
-from raftoral.machines.runs import lifecycle, mail, open_updates, owners
+from raftoral.machines.runs import lifecycle, mail, open_updates, owners, signal_mail, update_mail
 from raftoral.machines.schedules import scheduled_runs
 from raftoral.machines.starts import generations, starting, transitions
 from raftoral.machines.starts.transitions import Transition
@@ -141,9 +141,9 @@ def send(context: CommandContext, command: _Message) -> Result:
     # With `bounded`, a full mailbox refuses the message. Only a live run can empty its mailbox, so the message that
     # has just started or restarted the run is exempt.
     elif isinstance(command, commands.SignalWithStart):
-        mail.deliver_with_start(context, run, command, bounded=outcome == "delivered")
+        signal_mail.deliver_with_start(context, run, command, bounded=outcome == "delivered")
     else:
-        mail.deliver_update_with_start(context, run, command, bounded=outcome == "delivered")
+        update_mail.deliver_update_with_start(context, run, command, bounded=outcome == "delivered")
     return ok_result(*results.SentWithStart(outcome, marked_at))
 
 
@@ -159,7 +159,9 @@ def _match_earlier_copy(context: CommandContext, command: _Message, *, is_hub: b
     if is_hub:
         hubs.date_event(context, command)
         return command
-    return replace(command, signal_id=mail.known_id(context, command.run_id, command.signal_id))
+    return replace(
+        command, signal_id=signal_mail.known_id(context, command.run_id, command.signal_id)
+    )
 
 
 def _mark_restored(context: CommandContext, run: Run) -> Run:
@@ -181,8 +183,8 @@ def _is_duplicate(context: CommandContext, run: Run, command: _Message) -> bool:
     if isinstance(command, commands.AddSubscriber):
         return False
     if isinstance(command, commands.SignalWithStart):
-        return mail.is_duplicate_with_start(context.txn, run, command)
-    return mail.is_duplicate_update_with_start(context, run, command)
+        return signal_mail.is_duplicate_with_start(context.txn, run, command)
+    return update_mail.is_duplicate_update_with_start(context, run, command)
 
 
 def _decode_start(command: _Message) -> commands.StartRun:
@@ -241,8 +243,8 @@ def _restart_ended(
     starting.check_capacity(context.txn)
     # Some unread updates and signals came too late for the old generation, and their senders were told that the run had
     # ended. The next generation must not receive those.
-    mail.refuse_updates(context.txn, run.id, of_any_format=True)
-    mail.refuse_late_signals(context, run)
+    update_mail.refuse_updates(context.txn, run.id, of_any_format=True)
+    signal_mail.refuse_late_signals(context, run)
     # Steps can leave rows in the application's database, under keys that include `restarted_at`. Suppose that a step of
     # another run has sent this message, and a restored cluster repeats that step an hour later. The restarted run must
     # find the same rows, so a digest of the message's id stands in for the time. It is 0 for other senders.
@@ -311,7 +313,7 @@ def _restart(context: CommandContext, old: Run, start: commands.StartRun, **fiel
     # The new generation has no subscriptions to topics, so it must not receive the unread events of the old ones. They
     # leave the mailboxes, and are only kept for display.
     if old.subscribes:
-        mail.set_aside_events(context, old, forgets_read=False)
+        signal_mail.set_aside_events(context, old, forgets_read=False)
     transitions.clear_keys(context, Transition.RESTART, old)
     # An update that the old history had accepted may be back in its mailbox. It awaits its response again.
     open_updates.reopen(context.txn, old.id, kept=())

@@ -5,7 +5,7 @@ code arrives at ``ship(warehouse="south")``. The new child has the same id as th
 that the retry has replaced.
 
 So the old child is cancelled, even if its parent had chosen to leave it running. The new start is refused for now, and
-the parent's group resends it until the old child has ended and can be replaced (`raftoral.machines.starts.retries`).
+the parent's group resends it until the old child has ended and can be replaced (`child_retries`).
 The child's own group does the cancelling. A cancellation from the parent's group could be delivered twice, and hit the
 new child.
 
@@ -22,7 +22,7 @@ from raftoral.machines import commands, send_queue
 from raftoral.machines.base import refused_result
 from raftoral.machines.children import children
 from raftoral.machines.runs import lifecycle
-from raftoral.machines.starts import starting
+from raftoral.machines.starts import id_conflicts
 
 if TYPE_CHECKING:
     from raftoral.machines.base import Result
@@ -36,7 +36,7 @@ def is_superseded(context: CommandContext, child: Run, start: commands.StartRun)
     # and only a retried parent sends them.
     if start.policy not in (commands.RESUME, commands.RESUME_ANEW, commands.RESTART):
         return False
-    if not child.live or starting.has_same_input(context, child, start):
+    if not child.live or id_conflicts.has_same_input(context, child, start):
         return False
     # Which request of the parent has started the live child, and which one this start comes from.
     old, new = children.parent_of(child.parent), children.parent_of(start.parent)
@@ -47,7 +47,7 @@ def is_superseded(context: CommandContext, child: Run, start: commands.StartRun)
     # anyway (`cancel_asked`), the start must wait for its end.
     is_unwanted = child.cancel_asked or not start.must_exist
     # The child may also belong to an earlier, purged run with the parent's id. This parent must not cancel that one.
-    return is_later and is_unwanted and not starting.is_of_earlier_run(child, start)
+    return is_later and is_unwanted and not id_conflicts.is_of_earlier_run(child, start)
 
 
 def cancel(context: CommandContext, child: Run) -> Result:

@@ -23,7 +23,7 @@ from raftoral.errors import RaftoralError, RunConflict
 from raftoral.machines import deduplication
 from raftoral.machines.cluster import management
 from raftoral.machines.records import runs
-from raftoral.machines.starts import starting
+from raftoral.machines.starts import id_conflicts
 from raftoral.runtime.control.conflicts import first_event
 from raftoral.values.tagged import DEFAULTS, outer_tag
 
@@ -106,7 +106,7 @@ class EarlierRuns:
             return
         # Look the input up by both digests: as the caller has sent it, and as it would be stored.
         as_sent = deduplication.input_digest(command.sent)
-        ids = by_input.get(as_sent) or by_input.get(starting.input_hash(command))
+        ids = by_input.get(as_sent) or by_input.get(id_conflicts.input_hash(command))
         if not ids:
             return
         # A client is sending the earlier run's own start again, as after a lost response. That starts no second run.

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.machines.cluster import management
 from raftoral.machines.records import runs
-from raftoral.registry import catalog
+from raftoral.registry import catalog, catalog_changes
 from raftoral.registry.definition import describe_changes
 from raftoral.replay.checking.compatibility import Move
 from raftoral.runtime.base.sealing import is_encrypted
@@ -78,7 +78,7 @@ class Edits:
         The result is None if the cluster has several nodes, or if that version is not deployed with other code.
         """
         topology = self._routing.topology
-        if len([*management.nodes(topology)]) > 1 or not catalog.conflict(topology, new):
+        if len([*management.nodes(topology)]) > 1 or not catalog_changes.conflict(topology, new):
             return None
         return catalog.find(topology, new.name, new.version)
 

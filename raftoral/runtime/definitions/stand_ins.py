@@ -32,7 +32,7 @@ from typing import TYPE_CHECKING
 from raftoral.errors import DefinitionRefused
 from raftoral.ids import MANAGEMENT
 from raftoral.machines.commands import AmendVersion, DeployAll, SetStanding
-from raftoral.registry import catalog
+from raftoral.registry import catalog, catalog_changes
 from raftoral.registry.canary import ALL, Share
 from raftoral.registry.definition import Definition, Interface
 from raftoral.registry.earlier_served import NOTE, is_stand_in, is_unreleased, released_versions
@@ -121,7 +121,7 @@ class StandIns:
         # Otherwise no stand-in is in the way, and the deploy's usual checks decide.
         if (newest := next(released_versions(topology, name), 0)) >= new.version:
             if has_stand_in:
-                raise DefinitionRefused(catalog.older_refusal(new, newest))
+                raise DefinitionRefused(catalog_changes.older_refusal(new, newest))
             return
         # The highest comes first.
         later = [each for each in catalog.version_numbers(topology, name) if each > new.version]

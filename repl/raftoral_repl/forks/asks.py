@@ -14,7 +14,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from raftoral.owner.decisions import STOPPED, Begin, Settle
+from raftoral.owner.attempt_events import STOPPED
+from raftoral.owner.decisions import Begin, Settle
 from raftoral.replay.asks import mocked_outcome
 from raftoral.replay.errors.failures import as_error, failure_of
 from raftoral.replay.history import AskEnded, AttemptOutcome

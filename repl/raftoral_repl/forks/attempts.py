@@ -19,7 +19,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftoral.ids import Millis
-from raftoral.owner.decisions import STOPPED, Begin, Later, Settle, Stop, attempt_event, decide
+from raftoral.owner.attempt_events import STOPPED, attempt_event
+from raftoral.owner.decisions import Begin, Later, Settle, Stop, decide
 from raftoral.replay.errors.failures import as_error, attempt_failure
 from raftoral.replay.history import DUE_MAX
 from raftoral.testing.mocks import Takes, attempt_timeouts, is_interrupted

@@ -21,7 +21,8 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftoral.errors import UsageError, WorkflowFailed
 from raftoral.ids import Millis, digest_of
 from raftoral.owner.asks import BLOCKING_MS_MAX
-from raftoral.owner.decisions import STOPPED, Later
+from raftoral.owner.attempt_events import STOPPED
+from raftoral.owner.decisions import Later
 from raftoral.replay import history as h
 from raftoral.replay.history import AttemptOutcome
 from raftoral_repl.forks.asks import end_of

@@ -102,7 +102,7 @@ def test_a_database_that_goes_back_parks_the_damaged_run(tmp_path):
     assert check_story(OLDER, tmp_path)["damaged runs: parked"] == 1
 
 
-async def recover_late(self, recover=relay._Relay.recover):
+async def recover_late(self, recover=relay.Relay.recover):
     """Start a relay only once its node's runs have acted on their overdue timers, or have asked."""
 
     async def has_acted(engine):
@@ -127,7 +127,7 @@ def test_the_checker_finds_a_removed_rule(law, tmp_path, monkeypatch):
         # This would make up for a cluster that starts open.
         monkeypatch.setattr(Starts, "as_repeated", lambda _, start: start)
     if story is OUTAGE:
-        monkeypatch.setattr(relay._Relay, "recover", recover_late)
+        monkeypatch.setattr(relay.Relay, "recover", recover_late)
     # The node's own comparison of inputs would make up for the relay's rule.
     monkeypatch.setattr(handlers.conflicts, "is_repeated_start", AsyncMock(return_value=False))
     check_story(story, tmp_path)

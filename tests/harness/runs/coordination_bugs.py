@@ -7,7 +7,7 @@ from unittest.mock import patch
 from raftoral.codec import pack
 from raftoral.machines import ask_delivery, commands
 from raftoral.machines.asks import waiters
-from raftoral.machines.runs import mail, open_updates
+from raftoral.machines.runs import mail, open_updates, signal_mail, update_mail
 from raftoral.machines.starts import signal_starts
 from raftoral.owner import asks
 from raftoral.owner.core import RunOwner
@@ -30,7 +30,7 @@ def _deliver_twice(right):
         if event.signal_id.startswith(ASK_ID) and not run.encrypted:
             context.txn.delete(mail.SIGNAL.seen_key(run.id, event.signal_id))
             again = commands.Signal(run.id, seen.name, event.signal_id, pack(event.value))
-            mail.signal(context, again)
+            signal_mail.signal(context, again)
 
     return receive
 
@@ -88,11 +88,11 @@ def _stop_waiting(right):
 # fmt: off
 BUGS = (
     ("accounting/a message id is received twice", '"verbs":["a" "signal7',
-     Mutant("coordination: deliver a signal twice", mail, "receive_signal", _deliver_twice)),
+     Mutant("coordination: deliver a signal twice", signal_mail, "receive_signal", _deliver_twice)),
     ("accounting/a run receives what no step has sent", "verbs",
-     Mutant("coordination: deliver twice, under two ids", mail, "_deliver", _deliver_a_copy)),
+     Mutant("coordination: deliver twice, under two ids", mail, "deliver", _deliver_a_copy)),
     ("accounting/a response changes", "later submit",
-     Mutant("coordination: store another response", mail, "store_response", _store_another)),
+     Mutant("coordination: store another response", update_mail, "store_response", _store_another)),
     ("accounting/an update has a false outcome", "later",
      Mutant("coordination: report an open update as unanswered", open_updates, "accept", _abandon_at_once)),
     ("accounting/an update has a false outcome", "forgets",

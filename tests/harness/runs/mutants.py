@@ -25,14 +25,14 @@ from raftoral.interface.operations.deletion import Delete
 from raftoral.interface.operations.schedules import PauseSchedule, ShowSchedule
 from raftoral.machines import declarations, deduplication, keyspace, send_queue, settling
 from raftoral.machines.children import children, earlier_children, waiting_children
-from raftoral.machines.queues import key_rates, queued_runs, queues
+from raftoral.machines.queues import grants, key_rates, queue_limits, queued_runs, queues
 from raftoral.machines.records import generation_counters, purged_runs
 from raftoral.machines.records.runs import Run
 from raftoral.machines.retry import causes, deferred, effectless, outcomes
-from raftoral.machines.runs import deletion, lifecycle, mail
+from raftoral.machines.runs import deletion, lifecycle, mail, update_mail
 from raftoral.machines.schedules import schedules
 from raftoral.machines.starts import signal_starts, starting
-from raftoral.owner import capacity, decisions, endings, stops, updates
+from raftoral.owner import attempt_events, capacity, decisions, endings, stops, updates
 from raftoral.owner.barrier import Barrier, Behind
 from raftoral.owner.core import RunOwner
 from raftoral.owner.mailboxes import Backlogs
@@ -474,7 +474,7 @@ MUTANTS = (
     _handling("accounting/a started run is unknown", "lose failed runs", runs.Show, _responding(_lose_a_failed_run)),
     _handling("accounting/a message is received twice", "deliver signals twice", runs.Signal, _deliver_twice, "signal"),
     _bug("accounting/an update gets the response of another", "compare updates by id alone",
-         mail, "_payload_digests", _returning([b"same"]), "update"),
+         update_mail, "_payload_digests", _returning([b"same"]), "update"),
     _bug("accounting/an unread signal is not shown", "delete unread signals at the end",
          settling, "mark_ended", _delete_the_mail),
     _handling("accounting/a completed run refuses a signal with start", "send a signal without its start",
@@ -540,7 +540,7 @@ MUTANTS = (
     _bug("resources/a child outlives its close policy", "close no child",
          children, "close_all", _returning(None), "close work"),
     _bug("resources/a permit of the queue of steps stays", "keep permits",
-         queues, "_store", _keep_permits, "step_queue"),
+         queues, "store", _keep_permits, "step_queue"),
 
     _bug("limits/an attempt is counted that never started", "count the attempt that waits at a deadline",
          decisions, "_deadline_event", _count_the_next_attempt, "deadline"),
@@ -549,14 +549,14 @@ MUTANTS = (
     _bug("limits/a step has too many attempts", "attempt once more",
          RetryPolicy, "repeats", _one_more_attempt, "work script tries"),
     _bug("limits/failed attempts exceed their share of a history", "record every failed attempt",
-         decisions, "may_omit", _returning(False), "failures_recorded tries script"),
+         attempt_events, "may_omit", _returning(False), "failures_recorded tries script"),
     _bug("limits/a retry delay is not kept", "ignore a retry delay",
          failures, "requested_delay", _returning(0), "limited tries"),
     _bug("limits/a same part is repeated", "forget parts", Memory, "recall", _returning(None), "part same script"),
     _bug("limits/steps exceed the rate of their key", "ignore the rate of a key",
          key_rates, "review", _returning(False), "rate_per_key")._replace(first=DECLARED),
     _bug("accounting/a write of a queue changes another limit", "replace all limits",
-         queues, "merged", lambda _: lambda _name, _old, new, _named: new, "edit_queue")._replace(first=DECLARED),
+         queue_limits, "merged", lambda _: lambda _name, _old, new, _named: new, "edit_queue")._replace(first=DECLARED),
     _bug("accounting/an edit of a schedule changes another setting", "lose the labels in an edit",
          specs, "merged", lambda right: lambda *given: replace(right(*given), labels={}),
          "edit_schedule")._replace(first=DECLARED),
@@ -565,13 +565,13 @@ MUTANTS = (
     _bug("accounting/a removed schedule stays", "withdraw no schedule",
          Schedules, "withdraw", _responding_with(None), "declared")._replace(first=DECLARED),
     _bug("limits/steps exceed their concurrency", "ignore the concurrency of steps",
-         queues, "_next_call", _ignore_the_concurrency, "step_queue"),
+         grants, "_next_call", _ignore_the_concurrency, "step_queue"),
     _bug("limits/runs exceed their concurrency", "ignore the concurrency of runs",
-         queues, "_next_call", _ignore_the_concurrency, "run_queue"),
+         grants, "_next_call", _ignore_the_concurrency, "run_queue"),
     _bug("limits/children exceed their concurrency", "ignore the concurrency of children",
-         queues, "_next_call", _ignore_the_concurrency, "child_queue"),
+         grants, "_next_call", _ignore_the_concurrency, "child_queue"),
     _bug("limits/a fair queue passes over a key", "start the oldest call of a fair queue",
-         queues, "_ready_key", _oldest_first, "fair run_queue"),
+         grants, "_ready_key", _oldest_first, "fair run_queue"),
     _bug("liveness/a run stays in its queue", "queue a child after its parent's permit",
          Family, "holder_of_queue", _responding_with(None), "child_queue"),
     _bug("accounting/pause omits a child that keeps running", "report no child of a paused run",

@@ -522,7 +522,7 @@ def test_a_callback_is_completed_once() -> None:
 
 
 def _run_of(token: str) -> str:
-    from raftoral.machines.runs.callbacks import token_of
+    from raftoral.machines.runs.callback_tokens import token_of
 
     return token_of(token).run_id
 

@@ -13,7 +13,7 @@ import pytest
 
 from raftoral import lang
 from raftoral.errors import DefinitionRefused
-from raftoral.registry import catalog
+from raftoral.registry import catalog, catalog_changes
 from raftoral.runtime.definitions import deploying
 from tests.lang.amounts import definition_of
 
@@ -60,7 +60,7 @@ def test_listing_reads_each_version_a_fixed_number_of_times():
     for name in "ab":
         for version in range(1, 31):
             standing = catalog.Standing(at=1, percent=10 if (name, version) == ("b", 30) else 100)
-            catalog.add(state, replace(first, name=name, version=version), standing)
+            catalog_changes.add(state, replace(first, name=name, version=version), standing)
     state.get.reset_mock()
     views = deploying.DefinitionService(
         SimpleNamespace(topology=state, serve_plain=Mock())

@@ -12,7 +12,7 @@ import pytest
 from raftoral import Compute, Flow, Parallel, Race, Registry, Saga, Sleep, durable
 from raftoral.ids import RunId
 from raftoral.machines.commands import Cancel
-from raftoral.owner.decisions import is_failed_attempt
+from raftoral.owner.attempt_events import is_failed_attempt
 from raftoral.registry.calls import why_arguments_mismatch
 from raftoral.replay.effects import Activity
 from raftoral.replay.history import ActivityEnded, AttemptFailed, encode

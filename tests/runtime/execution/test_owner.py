@@ -24,7 +24,7 @@ from raftoral.machines.commands import (
     Update,
 )
 from raftoral.machines.records import runs
-from raftoral.machines.runs import mail
+from raftoral.machines.runs import update_mail
 from raftoral.replay.activity.context import current
 from raftoral.replay.effects import (
     Callback,
@@ -664,9 +664,9 @@ async def test_an_update_is_answered_by_its_handler_or_refused() -> None:
             made.do(Update(RunId("r"), "add", update_id, pack(value)))
         await made.ended("r")
         assert end(made, "r") == RunEnded("completed", 21)
-        refused = mail.answer_of(made.leader, RunId("r"), "1")
+        refused = update_mail.answer_of(made.leader, RunId("r"), "1")
         assert refused == (False, ["ValueError", "not below nothing", {}])
-        assert mail.answer_of(made.leader, RunId("r"), "2") == (True, 42)
+        assert update_mail.answer_of(made.leader, RunId("r"), "2") == (True, 42)
         made.check_same()
 
 
@@ -691,7 +691,8 @@ async def test_an_update_is_refused_for_an_answer_that_no_history_holds() -> Non
         await made.ended("r")
         assert end(made, "r") == RunEnded("completed", "fits")
         answers = [
-            mail.answer_of(made.leader, RunId("r"), each) for each in ("object", "x" * 9, "exit")
+            update_mail.answer_of(made.leader, RunId("r"), each)
+            for each in ("object", "x" * 9, "exit")
         ]
         assert [(ok, failure[0]) for ok, failure in answers] == [
             (False, "BadAnswer"),

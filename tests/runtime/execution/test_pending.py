@@ -13,7 +13,7 @@ from raftoral.codec import pack
 from raftoral.ids import NodeId, RunId
 from raftoral.machines.commands import HandOver, Pause, Resume, Signal, StartRun, TakeOver, Update
 from raftoral.machines.records import runs
-from raftoral.machines.runs import mail
+from raftoral.machines.runs import update_mail
 from raftoral.replay.activity.context import current
 from raftoral.replay.effects import (
     Checkpoint,
@@ -392,7 +392,7 @@ async def test_an_update_is_answered_once_its_cells_are_there() -> None:
         def watched(command: bytes) -> Result:
             result = commit(command)
             cells = [event.value for event in events(made, "r") if isinstance(event, CellSet)]
-            answers = [mail.answer_of(made.leader, RunId("r"), f"u{n}") for n in range(3)]
+            answers = [update_mail.answer_of(made.leader, RunId("r"), f"u{n}") for n in range(3)]
             seen.append((sum(map(bool, answers)), int(str(cells[-1])) if cells else 0))
             return result
 

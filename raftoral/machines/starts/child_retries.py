@@ -1,0 +1,121 @@
+"""Applies a start, and first retries the existing child if the start comes from a retried parent.
+
+An order has failed because its child `pay` has. An operator retries the order, and its code calls `pay` again. Joining
+the child would return the old failure, and starting it afresh would repeat its finished steps. So the child is retried
+too (`raftoral.machines.starts.retries`).
+
+The child may be in another Raft group, so the parent's own command cannot do that. Instead, the retried parent sends
+the child a `StartRun`, which `start` applies. Its *policy* says what to do with the existing child:
+
+- `RESUME`: the parent's code calls the child again. Retry the child if it has ended without completing.
+- `RESUME_ANEW`: the same, with new idempotency keys.
+- `REVIVE`: the child is *detached*, so the parent does not await it. Retry it if the parent's end has *closed* it, that
+  is cancelled or terminated it.
+
+A *live* run has not ended, and an ``unstarted`` one is only the record of a start that no code has accepted.
+
+A log may hold the commands of earlier releases, and applying them must have the effect that it had then.
+``context.supports``, ``command.thorough`` and a run's *rules* are tested for that reason.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftoral.machines import commands, results
+from raftoral.machines.base import ok_result, value_of
+from raftoral.machines.children import children, earlier_children
+from raftoral.machines.commands import RESUME, RESUME_ANEW, REVIVE
+from raftoral.machines.context import Refused, check_slot
+from raftoral.machines.records import runs
+from raftoral.machines.records.runs import COMPLETED, Run
+from raftoral.machines.retry import (
+    deferred,
+)
+from raftoral.machines.schedules import scheduled_runs
+from raftoral.machines.starts import (
+    id_conflicts,
+    starting,
+    superseded_children,
+)
+from raftoral.machines.starts.id_conflicts import has_same_input
+from raftoral.machines.starts.retries import Request, retry_ended
+
+if TYPE_CHECKING:
+    from raftoral.machines.base import Result
+    from raftoral.machines.context import CommandContext
+
+
+def start(context: CommandContext, command: commands.StartRun) -> Result:
+    """Start or join a run. If a retried parent requests a failed child again, that child is retried first."""
+    existing = runs.find(context.txn, command.run_id)
+    # The cases below handle the requests of a retried parent; an ordinary start falls through to `starting.start`.
+    # `check_slot` refuses an id that belongs to another Raft group. With `fenced`, it also refuses a new id that this
+    # group has passed on to a group that was added later.
+    if command.policy == REVIVE and command.parent:
+        check_slot(context.txn, command.run_id, fenced=True)
+        return _revive(context, existing, command)
+    # `must_exist` means that the parent made this very call before its retry, so the child has run before. If it is
+    # missing, it has expired and was deleted. Starting it from the beginning would repeat its steps.
+    if command.must_exist and (existing is None or existing.only_records_refusal):
+        check_slot(context.txn, command.run_id, fenced=True)
+        raise Refused("result_expired", earlier_children.expired_message(command.run_id))
+    # A detached child that the parent started before its retry, in a part of the history that the retry has dropped.
+    # The parent's code has now reached that start again.
+    if (
+        existing is not None
+        and command.must_exist
+        and not existing.unstarted
+        and children.awaiting_run(command.parent) is None
+        and runs.rules_of(context.txn, existing).retries_keep_outcomes
+    ):
+        # Had the retry kept that start in the history, the child would have got `REVIVE`. Treat it the same way.
+        check_slot(context.txn, command.run_id)
+        return _revive(context, existing, command)
+    if (
+        existing is not None
+        and context.supports("earlier_children")
+        # The child is still live, but the retried parent calls it with another input, so it is cancelled first.
+        and superseded_children.is_superseded(context, existing, command)
+    ):
+        check_slot(context.txn, command.run_id)
+        return superseded_children.cancel(context, existing)
+    if (
+        # A retried parent makes the same call again. The field `parent` identifies one request, so if it were equal,
+        # this command would only be a duplicate of the one that started the child.
+        command.policy in (RESUME, RESUME_ANEW)
+        and existing is not None
+        and existing.parent != command.parent
+        and has_same_input(context, existing, command)
+        and not id_conflicts.is_of_earlier_run(existing, command)
+    ):
+        # The child can be retried only once it has ended. The parent's group resends this start until then.
+        if existing.live and existing.cancel_asked:
+            reason = f"run {existing.id} was asked to stop, and has not ended yet"
+            return deferred.defer(context, existing, command.parent, reason)
+        has_failed = not (existing.live or existing.unstarted) and existing.status != COMPLETED
+        # If a user has cancelled or terminated the child since the parent's retry, the child stays stopped.
+        if has_failed and not deferred.is_overruled(context.txn, existing, command):
+            retry_ended(context, existing, Request.of_parent(context, command))
+    # If the child was just retried, this joins it.
+    result = starting.start(context, command)
+    if (
+        # The start has replaced an ended run. If that run is a schedule's, the schedule must count it as live again.
+        command.thorough
+        and existing is not None
+        and not existing.live
+        and value_of(result) == "started"
+    ):
+        scheduled_runs.notify_live(context, existing)
+    return result
+
+
+def _revive(context: CommandContext, child: Run | None, command: commands.StartRun) -> Result:
+    """Retry a child if its parent's end closed it. One that ended for any other reason stays as it is."""
+    if child is not None and child.status != COMPLETED and children.was_closed(context.txn, child):
+        if child.live:
+            reason = f"run {child.id} is still being cancelled"
+            return deferred.defer(context, child, command.parent, reason)
+        if not deferred.is_overruled(context.txn, child, command):
+            retry_ended(context, child, Request.to_revive(command))
+    return ok_result(*results.Started("joined", command.version))
