@@ -185,7 +185,8 @@ def _complete_value(line: Line, param: Any, current: str) -> Candidates:
 
 
 def _static_choices(option: str) -> Sequence[str]:
-    from raftoral.cli.runs.inspecting import POLICIES, STATUSES
+    from raftoral.cli.runs.listing import STATUSES
+    from raftoral.cli.runs.starting import POLICIES
 
     return {
         "--status": STATUSES,

@@ -74,10 +74,10 @@ def test_a_lost_node_is_removed(start, monkeypatch):
     first, _, third = three(start)
     monkeypatch.setenv("RAFTORAL_NODE", "n1")
     cli("replicas 5")
-    follow(doctor("5 replicas"), "runtime/monitoring/health.py: replicas 3")
+    follow(doctor("5 replicas"), "runtime/monitoring/fault_tolerance.py: replicas 3")
     assert first.status().replicas == 3
     third.stop()
-    follow(doctor("not responding"), "runtime/monitoring/health.py: nodes remove VALUE")
+    follow(doctor("not responding"), "runtime/monitoring/fault_tolerance.py: nodes remove VALUE")
     assert [each.name for each in first.nodes()] == ["n1", "n2"]
     leaving = cli("nodes remove n2 --no-wait")
     until(lambda: "n2" not in follow(leaving, "cli/cluster/nodes.py: nodes"))
@@ -103,7 +103,9 @@ def test_a_lost_majority_is_recovered(start, monkeypatch):
         each.stop()
     report = doctor("cannot commit")
     first.stop()
-    said = follow(report, "runtime/monitoring/health.py: recover --data FOLDER", FOLDER="n1")
+    said = follow(
+        report, "runtime/monitoring/fault_tolerance.py: recover --data FOLDER", FOLDER="n1"
+    )
     assert "add --force-new-cluster" in said
     cli("recover --data n1 --force-new-cluster")
     assert start("n1").show("kept").name == "signalled"
@@ -116,12 +118,12 @@ def test_a_single_node_gets_two_more(start):
     with (
         follow_in_process(
             cli("doctor", None),
-            "runtime/monitoring/health.py: start --join VALUE",
+            "runtime/monitoring/fault_tolerance.py: start --join VALUE",
             "--data n2 --name n2",
         ),
         follow_in_process(
             doctor("The third"),
-            "runtime/monitoring/health.py: start --storage-only --data FOLDER --join VALUE",
+            "runtime/monitoring/fault_tolerance.py: start --storage-only --data FOLDER --join VALUE",
             "--name n3",
             FOLDER="n3",
         ),

@@ -87,7 +87,7 @@ def test_the_next_page_of_a_list_keeps_its_filter(start):
     page = cli("list --name signalled --status running --status parked --limit 1 --node 'my data'")
     for expected in ("second", "first"):
         assert expected in page
-        page = follow(page, "cli/runs/inspecting.py: list VALUE")
+        page = follow(page, "cli/runs/listing.py: list VALUE")
     assert "other" not in page
 
 

@@ -95,7 +95,9 @@ async def test_a_missing_spare_and_a_critical_zone_lead_to_the_moves(tmp_path):
         node = calls(pods, 0)
         pods.start(2)
         report = await doctor(node, "no_spare")
-        said = await follow_on(report, "runtime/monitoring/health.py: groups --why", node=node)
+        said = await follow_on(
+            report, "runtime/monitoring/fault_tolerance.py: groups --why", node=node
+        )
         assert "is changing" in said
         await asyncio.sleep(5)
         pods.start(3)

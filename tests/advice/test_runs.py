@@ -8,6 +8,7 @@ import re
 import shlex
 import tomllib
 from contextlib import redirect_stderr, redirect_stdout, suppress
+from dataclasses import replace
 from functools import partial
 from itertools import chain, count
 from pathlib import Path
@@ -24,6 +25,7 @@ from raftoral import (
     durable,
 )
 from raftoral.cli import main
+from raftoral.cli.runs.inspecting import _suggested_commands
 from raftoral.interface import facade
 from raftoral.testing import run
 from tests.advice import stuck
@@ -76,6 +78,11 @@ class Scene:
         self.run.signal("go", 3)
         return self.command(line) if line else response
 
+    def ahead(self):
+        """Return what `show` suggests for another run, which waits for its turn behind this one."""
+        other = replace(self.node.show(self.id), id="other", turn="queue", ahead=[self.id])
+        return "\n".join(_suggested_commands(other))
+
     def follow(self, message, advice):
         """Execute the first command or call in a message that has the form of ``advice``."""
         pattern = re.escape(advice).replace(VALUE, r"[^`]+?")
@@ -118,6 +125,7 @@ CALLERS = "interface/waiting_callers.py"
 EXPLANATIONS = "interface/explanations.py"
 INSPECTING = "cli/runs/inspecting.py"
 LIFECYCLE = "cli/runs/lifecycle.py"
+STARTING = "cli/runs/starting.py"
 
 # fmt: off
 ROWS = [
@@ -134,12 +142,13 @@ ROWS = [
     (EXPLANATIONS, stuck.held, Scene.shown, "raftoral resolve VALUE --fail", ends("KeyError")),
     (EXPLANATIONS, stuck.parent, Scene.shown, "raftoral show VALUE", prints("--again")),
     (EXPLANATIONS, stuck.parked, Scene.shown, "raftoral cancel VALUE", ends("Cancelled")),
-    ("runtime/control/retry/refusals.py", stuck.given_up, Scene.shown, "raftoral fork VALUE --at VALUE",
+    ("runtime/control/retry/fork_positions.py", stuck.given_up, Scene.shown, "raftoral fork VALUE --at VALUE",
      prints("RUN-fork-")),
     (INSPECTING, stuck.failed, Scene.shown, "raftoral retry VALUE", ends(3)),
     (INSPECTING, stuck.failed, Scene.shown, "raftoral history VALUE", prints("KeyError")),
     (INSPECTING, stuck.signalled, partial(Scene.paused, line="show RUN"), "raftoral resume VALUE", ends(3)),
-    (INSPECTING, stuck.signalled, says("run signalled --id RUN --timeout 0.01"), "raftoral show VALUE", prints("RUN")),
+    (INSPECTING, stuck.signalled, Scene.ahead, "raftoral show VALUE", prints("RUN")),
+    (STARTING, stuck.signalled, says("run signalled --id RUN --timeout 0.01"), "raftoral show VALUE", prints("RUN")),
     (LIFECYCLE, stuck.signalled, Scene.paused, "raftoral resume VALUE", ends(3)),
     (LIFECYCLE, stuck.held, after_error("resolve RUN price --again"), "raftoral show VALUE", prints("RUN")),
     ("machines/records/approvals.py", stuck.approved, lambda s: s.timeout() and s.command("decide x --payload 3"),

@@ -67,7 +67,7 @@ def test_a_file_is_tried_without_a_node(start):
     """`run` and `lint` each name the command that takes it."""
     start()
     write(1)
-    said = follow(cli(f"run {FILE}", None), "cli/runs/inspecting.py: repl VALUE", stdin="1 + 41\n")
+    said = follow(cli(f"run {FILE}", None), "cli/runs/starting.py: repl VALUE", stdin="1 + 41\n")
     assert "42" in said
     assert "no " in follow(cli(f"lint {FILE}", 2), "cli/develop/lint.py: check VALUE")
 
@@ -94,7 +94,7 @@ def test_failed_runs_continue_on_amended_code(start):
     deploy(1, "broken(n)")
     ended(node, "a", "b")
     write(1, "n + 1")
-    follow(cli(f"deploy {FILE}", None), "cli/deploy/plan.py: amend", FILE)
+    follow(cli(f"deploy {FILE}", None), "cli/deploy/deployed_versions.py: amend", FILE)
     write(1, "n + 2")
     amended = cli(f"amend {FILE}").replace(" --dry-run", "")
     follow(cli("show a"), "interface/explanations.py: retry VALUE")
@@ -141,7 +141,7 @@ def test_live_runs_move_to_the_active_version(start):
     node.start("claim", 10, id="live")
     deploy(2)
     cli("migrate claim --from 1 --to 2")
-    follow(deploy(1), "cli/deploy/plan.py: versions activate VALUE@VALUE")
+    follow(deploy(1), "cli/deploy/deployed_versions.py: versions activate VALUE@VALUE")
     assert ended(node, "new").version == 1
     back = cli("versions activate claim@1")
     follow(back, "cli/deploy/versions.py: migrate VALUE --from VALUE --to VALUE")
@@ -291,7 +291,9 @@ def test_a_deploy_without_the_code_of_live_runs_moves_them(start):
     node = start(registry=release(2, 1))
     steps(1)
     warned = cli("deploy steps_1.py:registry --dry-run", None)
-    follow(warned, "cli/deploy/plan.py: migrate VALUE --from VALUE --to VALUE", VERSION=2)
+    follow(
+        warned, "cli/deploy/deployed_versions.py: migrate VALUE --from VALUE --to VALUE", VERSION=2
+    )
     assert node.show("r").version == 2
 
 
@@ -304,7 +306,7 @@ def test_a_run_that_a_schedule_waits_for_is_migrated(start):
     [run] = until(node.list)
     deploy(2)
     refused = cli(f"fork {run.id} --at 1 --replace --version 2", 2)
-    follow(refused, "runtime/control/retry/refusals.py: migrate", "claim --from 1 --to 2")
+    follow(refused, "runtime/control/retry/fork_refusals.py: migrate", "claim --from 1 --to 2")
     assert node.show(run.id).version == 2
 
 

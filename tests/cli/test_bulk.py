@@ -17,7 +17,7 @@ import pytest
 
 from raftoral import BlockingNode, Client, Registry
 from raftoral.cli import main
-from raftoral.cli.runs import bulk
+from raftoral.cli.runs import matching
 from raftoral.codec import pack
 from raftoral.errors import InvalidInput
 from raftoral.interface.views import HoldView, RunView
@@ -173,7 +173,7 @@ def test_bulk_terminate_ends_the_matching_live_runs_once_confirmed(client, capsy
 
 def test_bulk_terminate_gives_no_parent_the_failure_of_its_child(client, monkeypatch):
     """Lists have the newest run first, which is the child."""
-    monkeypatch.setattr("raftoral.cli.runs.bulk.CONCURRENCY", 1)
+    monkeypatch.setattr("raftoral.cli.runs.matching.CONCURRENCY", 1)
     client.deploy("workflow inner version 1 () { sleep 1h }")
     client.deploy("workflow inner version 1 ()\nworkflow outer version 1 () { call inner() }")
     client.start("outer", id="outer")
@@ -245,7 +245,7 @@ def test_bulk_retry_does_not_revive_a_stopped_child_through_its_parent(client, c
 def test_a_retry_starts_with_the_earliest_failure(client, monkeypatch, capsys):
     """The line for scripts stays the last on stdout, and stderr says what it counts."""
     order = []
-    monkeypatch.setattr("raftoral.cli.runs.bulk.CONCURRENCY", 1)
+    monkeypatch.setattr("raftoral.cli.runs.matching.CONCURRENCY", 1)
     monkeypatch.setattr(Client, "retry", lambda _, run_id, **__: order.append(run_id))
     for run_id in "425":
         client.terminate(run_id)
@@ -259,9 +259,9 @@ def test_a_retry_starts_with_the_earliest_failure(client, monkeypatch, capsys):
 
 def _without_a_node(monkeypatch, http, runs):
     """Let the bulk commands find these runs."""
-    monkeypatch.setattr(bulk, "client", lambda _url: nullcontext(http))
-    monkeypatch.setattr(bulk, "note_backlog", lambda *_: None)
-    monkeypatch.setattr(bulk, "iter_runs", lambda *_, **__: runs)
+    monkeypatch.setattr(matching, "client", lambda _url: nullcontext(http))
+    monkeypatch.setattr(matching, "note_backlog", lambda *_: None)
+    monkeypatch.setattr(matching, "iter_runs", lambda *_, **__: runs)
 
 
 def _view(run_id, **fields):
@@ -285,7 +285,7 @@ def test_bulk_cancel_starts_with_the_runs_that_wait_in_a_queue(monkeypatch):
     cancelled = []
     http = SimpleNamespace(cancel=lambda run_id, **_: cancelled.append(run_id))
     _without_a_node(monkeypatch, http, [_view("holder"), _view("waiting", queue="q")])
-    monkeypatch.setattr(bulk, "CONCURRENCY", 1)
+    monkeypatch.setattr(matching, "CONCURRENCY", 1)
     assert main(["bulk", "cancel", "--where", 'workflow == "bill"', "--yes"]) == 0
     assert cancelled == ["waiting", "holder"]
 

@@ -94,7 +94,7 @@ def test_bulk_closes_the_entries_of_steps_that_have_ended_in_doubt(node):
         assert node.wait(run, 60).holds[0].ended
     said = cli("bulk resolve --fail --in-doubt --yes")
     assert [len(node.show(run).holds) for run in ("lost", "once")] == [0, 1]
-    follow(said, "cli/runs/bulk.py: resolve", "once once --fail")
+    follow(said, "cli/runs/bulk_resolve.py: resolve", "once once --fail")
     assert not node.show("once").holds
 
 

@@ -19,7 +19,7 @@ from raftoral.owner import decisions, interruptions, obstacles, stalls
 from raftoral.registry import calls, loader
 from raftoral.replay.errors import failures
 from raftoral.runtime.base import long_requests
-from raftoral.runtime.control.retry import refusals
+from raftoral.runtime.control.retry import fork_refusals
 from raftoral.runtime.execution.replays import replay_errors
 from raftoral.security import tls
 from raftoral.transport import base, handshake
@@ -54,7 +54,7 @@ STORED = [
     (restored_runs.START_REASON, START),
     (queued_runs.REASON, "it waits in queue "),
     (held_runs.TURN_REASON, "it waits for its turn after a hold"),
-    (refusals.REPLACED, "it was replaced by its fork "),
+    (fork_refusals.REPLACED, "it was replaced by its fork "),
     (send_queue.CLOSED, "its parent ended, or waits for it no longer"),
     (
         plans.PAST_WORK_PREFIX + effectless.REFUSAL,

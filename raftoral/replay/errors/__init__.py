@@ -3,6 +3,6 @@
 - `failures`: an exception as stored data, and back. Start there.
 - `tracebacks`, `frames`: the stored traceback; which frames are the application's.
 - `outcomes`, `error_kinds`: whether a failed attempt may have done its work; the finer kinds that decide on a retry.
-- `client_errors`: what both know about the errors of client libraries.
+- `client_errors`, `resends`: what both know about the errors of client libraries; whether one has resent a request.
 - `retry_delay`: the delay that an error requests.
 """

@@ -5,8 +5,8 @@ card may have been charged. Only knowledge of the library tells these apart, so 
 names of its exception classes to a *finding*, such as `UNREACHED` or `UNKNOWN`.
 
 Even a clear refusal can mislead. An SDK may lose a response, resend the request by itself, and report only that the
-second one failed. So a `Client` also has a function that looks for an earlier request (`Resend`), in the error or in
-the local variables of the library's frames.
+second one failed. So a `Client` also has a function that looks for an earlier request
+(`raftoral.replay.errors.resends`).
 
 Two results are derived from the table. The *outcome* says whether the attempt may have taken effect, and is stored with
 the failure. The *kind* is finer, and decides whether the step is retried, fails, or waits for an operator.
@@ -20,17 +20,27 @@ from __future__ import annotations
 
 import errno
 import re
-from contextlib import suppress
-from enum import IntEnum
-from operator import attrgetter
-from traceback import walk_tb
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
-from raftoral.replay.errors.frames import module_of
+from raftoral.replay.errors.resends import (
+    Resend,
+    aiohttp_resend,
+    aws_resend,
+    backoff_resend,
+    httpx_resend,
+    model_api_resend,
+    never_resends,
+    requests_resend,
+    tenacity_resend,
+    unrecorded_resend,
+    urllib3_resend,
+    urllib_resend,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
     from types import FrameType
+
 
 UNKNOWN: Final = "unknown"
 """The request may have been carried out: its response was lost or late."""
@@ -60,34 +70,6 @@ Rows: TypeAlias = "Mapping[str, Finding | Callable[[Any], Finding]]"
 _NO_ROWS: Final[Rows] = {}
 
 
-class Resend(IntEnum):
-    """Whether an earlier request, which may have done the work, has preceded the one that failed."""
-
-    # A higher value means more doubt, so `max` combines several pieces of evidence.
-    NONE = 0
-    POSSIBLE = 1
-    """The library does not say. Libraries resend during outages, so a temporary refusal may be that of a resend."""
-    RECORDED = 2
-    """The library has resent the request. A refusal such as "already exists" may then be caused by the first one."""
-    REDIRECTED = 3
-    """The server has redirected the request, as from ``POST /orders`` to ``GET /orders/7``. If that GET fails with 404,
-    the order may still have been created."""
-
-
-def _unrecorded(_error: Any, _frames: Sequence[FrameType]) -> Resend:
-    """The `Client.resend` of a library that may resend a request without a trace."""
-    return Resend.POSSIBLE
-
-
-def _never(_error: Any, _frames: Sequence[FrameType]) -> Resend:
-    """The `Client.resend` of a library that resends nothing."""
-    return Resend.NONE
-
-
-def _recorded_if(has_resent: object) -> Resend:
-    return Resend.RECORDED if has_resent else Resend.NONE
-
-
 class Client(NamedTuple):
     """The rows of one library."""
 
@@ -95,16 +77,11 @@ class Client(NamedTuple):
     """The rows that decide the outcome, and also the kind unless ``kind_rows`` do."""
     kind_rows: Rows = _NO_ROWS
     """The rows that decide only the kind. Changing them changes no outcome, which workflow code can read."""
-    resend: Callable[[Any, Sequence[FrameType]], Resend] = _unrecorded
+    resend: Callable[[Any, Sequence[FrameType]], Resend] = unrecorded_resend
     """Whether an earlier request has preceded an error that has passed through these frames."""
     readers: tuple[str, ...] = ()
     """The library's functions that read a response, such as ``requests.models.json``. An error inside one of them
     comes after the request was sent."""
-
-
-def name_of(frame: FrameType) -> str:
-    """Return a frame's function with its module, as in `Client.readers`."""
-    return f"{module_of(frame)}.{frame.f_code.co_name}"
 
 
 def status_finding(status: object) -> Finding:
@@ -144,152 +121,6 @@ def _last_retried_status(error: Any) -> Finding:
     return int(found[1]) if found else ""
 
 
-_SAFE_METHODS: Final = ("GET", "HEAD", "OPTIONS")
-_REDIRECTS_AFTER_WORK: Final = (301, 302, 303)
-"""With these, a server may point to the result of a request that it has carried out."""
-
-
-def _resend_after(responses: Iterable[tuple[str, int]]) -> Resend:
-    """Return what the earlier responses of one call say about a resend. Each is (request's method, response's status).
-
-    After ``("POST", 303)``, the POST may have been carried out. After ``("POST", 307)``, or a 401 that asks for
-    credentials, the client has sent the POST again, and we cannot tell whether the first one did any work.
-    """
-    # A safe method does no work, so it does not matter how often that was sent.
-    statuses = {status for method, status in responses if method.upper() not in _SAFE_METHODS}
-    if not statuses.isdisjoint(_REDIRECTS_AFTER_WORK):
-        return Resend.REDIRECTED
-    return Resend.POSSIBLE if statuses else Resend.NONE
-
-
-def _locals_of(frames: Sequence[FrameType], *functions: str) -> list[Mapping[str, Any]]:
-    """Return the local variables of each frame that runs one of these ``functions``."""
-    return [each.f_locals for each in frames if name_of(each) in functions]
-
-
-def redirects_of(error: Any, finding: Finding, frames: Sequence[FrameType]) -> Resend:
-    """Judge the redirects that any library's error shows: its own status, and those that led to its response.
-
-    A request whose method is not known may have been an unsafe one.
-    """
-    responses = []
-    # The error itself reports a redirect that the client has not followed.
-    if finding in _REDIRECTS_AFTER_WORK:
-        method = _method_of(error, frames) or _method_of_causes(error, finding)
-        responses.append((method, int(finding)))
-    # httpx and requests list the redirects that they have followed in `response.history`. Other errors lack it.
-    with suppress(Exception):
-        responses += [(each.request.method, each.status_code) for each in error.response.history]
-    return _resend_after(responses)
-
-
-def _method_of(error: Any, frames: Sequence[FrameType]) -> str:
-    """Return the method of the request that has failed, or an empty string."""
-    # httpx and requests have the first attribute, and aiohttp the second. The errors of urllib and botocore have
-    # neither, so their frames are searched.
-    for name in ("response.request.method", "request_info.method"):
-        with suppress(Exception):  # The attribute is missing, or its property raises.
-            return str(attrgetter(name)(error))
-    for each in _locals_of(frames, "urllib.request.http_response"):
-        return str(each["request"].get_method())
-    for each in _locals_of(frames, "botocore.client._make_api_call"):
-        return str(each.get("request_dict", {}).get("method", ""))
-    return ""
-
-
-def _method_of_causes(error: BaseException, status: Finding) -> str:
-    """Return the HTTP method that the chain of ``__cause__`` shows for a response with this ``status``, or "".
-
-    Suppose that an SDK does ``raise ApiError(302) from http_error``. Only ``http_error`` knows the method. If its
-    status is not 302, it may belong to an earlier request, so it is not used. For that reason too, ``__context__`` is
-    not followed.
-    """
-    seen = set[int]()
-    while (cause := error.__cause__) is not None and id(cause) not in seen:
-        seen.add(id(cause))
-        error = cause
-        method = _method_of(cause, [frame for frame, _ in walk_tb(cause.__traceback__)])
-        if not method:
-            continue
-        for name in ("response.status_code", "status"):
-            with suppress(Exception):  # The attribute is missing, or its property raises.
-                return method if attrgetter(name)(cause) == status else ""
-    return ""
-
-
-def _httpx_resend(_error: Any, frames: Sequence[FrameType]) -> Resend:
-    """Judge the redirects that httpx has followed, which it keeps in the local variable ``history``."""
-    senders = (each for each in frames if each.f_code.co_name == "_send_handling_redirects")
-    histories = [each.f_locals.get("history") for each in senders]
-    return _resend_after(
-        (each.request.method, each.status_code) for history in histories for each in history or ()
-    )
-
-
-def _aiohttp_resend(error: Any, frames: Sequence[FrameType]) -> Resend:
-    """Besides redirects, aiohttp repeats a PUT or a DELETE after a broken connection."""
-    calls = _locals_of(frames, "aiohttp.client._request")
-    histories = [getattr(error, "history", None), *(each.get("history") for each in calls)]
-    redirects = ((each.method, each.status) for history in histories for each in history or ())
-    # aiohttp clears `retry_persistent_connection` when it uses its one repetition.
-    may_have_repeated = any(
-        each.get("method") in ("PUT", "DELETE") and not each.get("retry_persistent_connection")
-        for each in calls
-    )
-    return max(_resend_after(redirects), Resend.POSSIBLE if may_have_repeated else Resend.NONE)
-
-
-def _requests_resend(error: Any, frames: Sequence[FrameType]) -> Resend:
-    """Besides redirects, requests may have got its response from the resend of a ``Retry`` adapter.
-
-    ``hist`` is the local variable in which requests collects the responses that have redirected it.
-    """
-    calls = _locals_of(frames, "requests.sessions.resolve_redirects")
-    responses = [response for each in calls for response in each["hist"]]
-    retries = ()
-    with suppress(AttributeError):  # It has no response, or one that was not received.
-        retries = error.response.raw.retries.history
-    redirects = ((each.request.method, each.status_code) for each in responses)
-    return max(_resend_after(redirects), _resend_of_retries(retries))
-
-
-def _urllib3_resend(_error: Any, frames: Sequence[FrameType]) -> Resend:
-    """For a retry or a redirect, ``urlopen`` calls itself with a ``Retry`` that has the history."""
-    calls = _locals_of(frames, "urllib3.connectionpool.urlopen")
-    histories = (getattr(each.get("retries"), "history", ()) for each in calls)
-    return _resend_of_retries([entry for history in histories for entry in history])
-
-
-def _resend_of_retries(history: Sequence[Any]) -> Resend:
-    """Judge the history of urllib3's ``Retry``."""
-    redirects = ((each.method, each.status) for each in history if each.redirect_location)
-    has_retried = any(
-        not each.redirect_location and each.method not in _SAFE_METHODS for each in history
-    )
-    return max(_resend_after(redirects), _recorded_if(has_retried))
-
-
-def _urllib_resend(_error: Any, frames: Sequence[FrameType]) -> Resend:
-    """Judge the redirects that urllib has followed. Each one has left a frame of ``http_error_302``."""
-    calls = _locals_of(frames, "urllib.request.http_error_302")
-    return _resend_after((each["req"].get_method(), each["code"]) for each in calls)
-
-
-# ------------------------------------------------------------------ libraries that retry a function
-def _tenacity_resend(_error: Any, frames: Sequence[FrameType]) -> Resend:
-    """Read the number of the attempt from tenacity's frames. If it is not there, a resend is possible."""
-    own = (each.f_locals for each in frames if name_of(each).startswith("tenacity"))
-    attempts = [each["retry_state"].attempt_number for each in own if "retry_state" in each]
-    return _recorded_if(max(attempts) > 1) if attempts else Resend.POSSIBLE
-
-
-def _backoff_resend(_error: Any, frames: Sequence[FrameType]) -> Resend:
-    """A count above 1 in backoff's frames proves a resend. Otherwise one is still possible."""
-    calls = _locals_of(frames, "backoff._sync.retry", "backoff._async.retry")
-    has_retried = any(each.get("tries", 1) > 1 for each in calls)
-    return Resend.RECORDED if has_retried else Resend.POSSIBLE
-
-
 # ------------------------------------------------------------------ SDKs
 _AWS_THROTTLING: Final = re.compile(
     "Throttl|ThroughputExceeded|TooManyRequests|(Request|Bandwidth)LimitExceeded"
@@ -302,13 +133,6 @@ def _classify_aws(error: Any) -> Finding:
     return status_finding(
         429 if is_throttled else error.response["ResponseMetadata"]["HTTPStatusCode"]
     )
-
-
-def _aws_resend(error: Any, _frames: Sequence[FrameType]) -> Resend:
-    """Only a response has the count of resends."""
-    with suppress(AttributeError, KeyError, TypeError):
-        return _recorded_if(error.response["ResponseMetadata"]["RetryAttempts"])
-    return Resend.POSSIBLE
 
 
 def _classify_stripe(error: Any) -> Finding:
@@ -329,13 +153,6 @@ def _model_stream_error(error: Any) -> str:
         return ""
     kind = error.body.get("error", error.body).get("type")
     return UNKNOWN if kind in ("api_error", "overloaded_error", "server_error") else ""
-
-
-def _model_api_resend(error: Any, _frames: Sequence[FrameType]) -> Resend:
-    """The SDKs of OpenAI and Anthropic count their resends in a header."""
-    with suppress(AttributeError, KeyError, RuntimeError):
-        return _recorded_if(error.request.headers["x-stainless-retry-count"] != "0")
-    return Resend.POSSIBLE
 
 
 # ------------------------------------------------------------------ gRPC
@@ -450,7 +267,7 @@ _HTTPX: Final = Client(
         unreached="ConnectError ConnectTimeout PoolTimeout ProxyError",
         HTTPStatusError=_classify_response,
     ),
-    resend=_httpx_resend,
+    resend=httpx_resend,
     readers=("httpx._models.json", "httpx2._models.json"),
 )
 _MODEL_API: Final = Client(
@@ -458,7 +275,7 @@ _MODEL_API: Final = Client(
     # `FAILED` leaves that to the error of httpx that has caused it.
     _rows(APIStatusError=_classify_response, APITimeoutError=lambda _: FAILED),
     kind_rows=_rows(APIError=_model_stream_error),
-    resend=_model_api_resend,
+    resend=model_api_resend,
     readers=tuple(
         f"{package}._response.{function}"
         for package in ("anthropic", "openai")
@@ -468,14 +285,14 @@ _MODEL_API: Final = Client(
 _MYSQL: Final = Client(
     _rows(OperationalError=_classify_mysql),
     kind_rows=_rows(OperationalError=_mysql_conflict),
-    resend=_never,
+    resend=never_resends,
 )
 _REDIS: Final = _rows(
     unreached="AuthenticationError BusyLoadingError MaxConnectionsError",
     ConnectionError=_message_rule("connecting to|No connection available"),
     TimeoutError=_message_rule("connecting to"),
 )
-_PASSES_THROUGH: Final = Client(resend=_never)
+_PASSES_THROUGH: Final = Client(resend=never_resends)
 """For a library whose frames may be in a traceback, but which sends no request again by itself."""
 
 CLIENTS: Final[Mapping[str, Client]] = {
@@ -487,16 +304,16 @@ CLIENTS: Final[Mapping[str, Client]] = {
             ConnectionError=lambda error: UNREACHED if type(error) is ConnectionError else "",
             OSError=_classify_os_error,
         ),
-        resend=_never,
+        resend=never_resends,
     ),
-    "asyncio": Client(_rows(unknown="IncompleteReadError"), resend=_never),
-    "concurrent": Client(_rows(unknown="BrokenProcessPool"), resend=_never),
+    "asyncio": Client(_rows(unknown="IncompleteReadError"), resend=never_resends),
+    "concurrent": Client(_rows(unknown="BrokenProcessPool"), resend=never_resends),
     "http": Client(
         _rows(unknown="BadStatusLine IncompleteRead"),
-        resend=_never,
+        resend=never_resends,
         readers=("http.client.getresponse",),
     ),
-    "imaplib": Client(_rows(unknown="abort"), resend=_never),
+    "imaplib": Client(_rows(unknown="abort"), resend=never_resends),
     "smtplib": Client(
         _rows(unknown="SMTPServerDisconnected", unreached="SMTPConnectError"),
         # These classes are listed one by one. Their common base is also raised for a reply to QUIT, when the mail has
@@ -508,18 +325,18 @@ CLIENTS: Final[Mapping[str, Client]] = {
             SMTPRecipientsRefused=_classify_smtp,
             SMTPSenderRefused=_classify_smtp,
         ),
-        resend=_never,
+        resend=never_resends,
     ),
-    "socket": Client(_rows(unreached="gaierror herror"), resend=_never),
-    "sqlite3": Client(kind_rows=_rows(OperationalError=_sqlite_conflict), resend=_never),
+    "socket": Client(_rows(unreached="gaierror herror"), resend=never_resends),
+    "sqlite3": Client(kind_rows=_rows(OperationalError=_sqlite_conflict), resend=never_resends),
     "ssl": Client(
         _rows(
             unknown="SSLEOFError SSLSyscallError SSLZeroReturnError",
             unreached="SSLCertVerificationError",
         ),
-        resend=_never,
+        resend=never_resends,
     ),
-    "subprocess": Client(_rows(unknown="TimeoutExpired"), resend=_never),
+    "subprocess": Client(_rows(unknown="TimeoutExpired"), resend=never_resends),
     # `urlopen` wraps only errors that occur before the request is fully sent.
     "urllib": Client(
         _rows(
@@ -527,10 +344,10 @@ CLIENTS: Final[Mapping[str, Client]] = {
             unreached="URLError",
             HTTPError=lambda error: status_finding(error.code),
         ),
-        resend=_urllib_resend,
+        resend=urllib_resend,
     ),
     "raftoral": Client(
-        _rows(unknown="ProposalUnknown NodeStopped", unreached="Unavailable"), resend=_never
+        _rows(unknown="ProposalUnknown NodeStopped", unreached="Unavailable"), resend=never_resends
     ),
     # HTTP and gRPC
     "aiohttp": Client(
@@ -539,12 +356,14 @@ CLIENTS: Final[Mapping[str, Client]] = {
             unreached="ClientConnectorError ClientSSLError ConnectionTimeoutError",
             ClientResponseError=lambda error: status_finding(error.status),
         ),
-        resend=_aiohttp_resend,
+        resend=aiohttp_resend,
         readers=("aiohttp.client_reqrep.json", "aiohttp.client_reqrep.start"),
     ),
-    "anyio": Client(_rows(unknown="BrokenResourceError EndOfStream IncompleteRead"), resend=_never),
+    "anyio": Client(
+        _rows(unknown="BrokenResourceError EndOfStream IncompleteRead"), resend=never_resends
+    ),
     "grpc": Client(
-        _rows(RpcError=_classify_grpc), kind_rows=_rows(RpcError=_grpc_status), resend=_never
+        _rows(RpcError=_classify_grpc), kind_rows=_rows(RpcError=_grpc_status), resend=never_resends
     ),
     **dict.fromkeys(("httpcore", "httpcore2", "httpx", "httpx2"), _HTTPX),
     # `requests.ConnectionError` has no row. It wraps an error of urllib3, which decides the finding.
@@ -554,7 +373,7 @@ CLIENTS: Final[Mapping[str, Client]] = {
             unreached="ConnectTimeout ProxyError",
             HTTPError=_classify_response,
         ),
-        resend=_requests_resend,
+        resend=requests_resend,
         readers=("requests.models.json",),
     ),
     # urllib3 also raises `ProxyError` if a connection through a proxy breaks while it waits for the response. The
@@ -565,7 +384,7 @@ CLIENTS: Final[Mapping[str, Client]] = {
             unreached="ConnectTimeoutError EmptyPoolError ProxyError",
         ),
         kind_rows=_rows(ResponseError=_last_retried_status),
-        resend=_urllib3_resend,
+        resend=urllib3_resend,
         readers=(
             "urllib3.connection.getresponse",
             "urllib3.response._raw_read",
@@ -580,7 +399,7 @@ CLIENTS: Final[Mapping[str, Client]] = {
             unreached="ConnectionError",
             ClientError=_classify_aws,
         ),
-        resend=_aws_resend,
+        resend=aws_resend,
         readers=("botocore.parsers.parse",),
     ),
     "stripe": Client(
@@ -590,7 +409,7 @@ CLIENTS: Final[Mapping[str, Client]] = {
     "asyncpg": Client(
         _rows(PostgresError=_classify_postgres),
         kind_rows=_rows(PostgresError=_postgres_conflict),
-        resend=_never,
+        resend=never_resends,
     ),
     **dict.fromkeys(("MySQLdb", "pymysql"), _MYSQL),
     "psycopg": Client(
@@ -600,15 +419,15 @@ CLIENTS: Final[Mapping[str, Client]] = {
             Error=lambda error: _classify_postgres(error) if error.sqlstate else FAILED,
         ),
         kind_rows=_rows(Error=_postgres_conflict),
-        resend=_never,
+        resend=never_resends,
     ),
     "psycopg2": Client(
         _rows(OperationalError=_classify_postgres),
         kind_rows=_rows(Error=_postgres_conflict),
-        resend=_never,
+        resend=never_resends,
     ),
     "psycopg_pool": Client(
-        _rows(unreached="PoolClosed PoolTimeout TooManyRequests"), resend=_never
+        _rows(unreached="PoolClosed PoolTimeout TooManyRequests"), resend=never_resends
     ),
     "pymongo": Client(
         _rows(
@@ -619,9 +438,9 @@ CLIENTS: Final[Mapping[str, Client]] = {
     "redis": Client(_REDIS, kind_rows=_rows(ResponseError=_redis_refusal)),
     "valkey": Client(kind_rows={**_REDIS, "ResponseError": _redis_refusal}),
     # Libraries between an activity and its client
-    "backoff": Client(resend=_backoff_resend),
+    "backoff": Client(resend=backoff_resend),
     "stamina": Client(),
-    "tenacity": Client(resend=_tenacity_resend),
+    "tenacity": Client(resend=tenacity_resend),
     **dict.fromkeys(("aiohappyeyeballs", "aiosqlite", "asgiref", "boto3"), _PASSES_THROUGH),
     **dict.fromkeys(("ddtrace", "opentelemetry", "sentry_sdk", "wrapt"), _PASSES_THROUGH),
     **dict.fromkeys(("django", "sqlalchemy", "sqlmodel", "uvloop"), _PASSES_THROUGH),

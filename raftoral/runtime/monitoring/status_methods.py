@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from raftoral.runtime.monitoring.groups_and_nodes import serve_groups, serve_lag, serve_voters
 from raftoral.runtime.monitoring.handovers import serve_busy
-from raftoral.runtime.monitoring.state import serve_groups, serve_lag, serve_voters
 from raftoral.runtime.monitoring.workers import serve_census
 
 if TYPE_CHECKING:

@@ -32,7 +32,7 @@ from raftoral.replay.activity.context import current
 from raftoral.replay.keys import without_decision
 from raftoral.replay.waits import ComputeWait
 from raftoral.values import instant_of
-from raftoral_repl.commands.change import go_to_end
+from raftoral_repl.commands.forking import go_to_end
 from raftoral_repl.forks.attempts import may_be_running
 from raftoral_repl.hints import pending_steps
 from raftoral_repl.opening import Cluster, Sources

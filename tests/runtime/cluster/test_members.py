@@ -14,7 +14,7 @@ from raftoral.machines.records import runs
 from raftoral.raft.messages import ConfOp
 from raftoral.runtime.base.tasks import BackgroundTasks
 from raftoral.runtime.cluster.members import LEADER_TENURE_S, PROMOTION_WAIT_S
-from raftoral.runtime.monitoring.state import wrong_clock_ms
+from raftoral.runtime.monitoring.groups_and_nodes import wrong_clock_ms
 from raftoral.storage.memory import MemoryNodeStore
 from tests.runtime.cluster.inspection import count_runs, owners, zero
 from tests.runtime.topology import Topology

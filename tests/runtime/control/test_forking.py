@@ -21,8 +21,8 @@ from raftoral import (
 )
 from raftoral.errors import UnknownDefinition, UnknownRun
 from raftoral.replay.history import AttemptClaimed, AttemptFailed
+from raftoral.runtime.control.retry.fork_refusals import explain_copied_doubt
 from raftoral.runtime.control.retry.fork_versions import ForkVersions
-from raftoral.runtime.control.retry.refusals import explain_copied_doubt
 from tests.runtime.executors import run
 from tests.runtime.virtual_node import compiled, virtual_node
 

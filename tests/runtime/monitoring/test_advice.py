@@ -12,7 +12,8 @@ from raftoral.machines.cluster import encryption_keys
 from raftoral.machines.runs import restored_runs
 from raftoral.owner import stalls
 from raftoral.runtime.monitoring import metrics
-from raftoral.runtime.monitoring.health import ClusterSnapshot, warnings_of
+from raftoral.runtime.monitoring.cluster_snapshot import ClusterSnapshot
+from raftoral.runtime.monitoring.health import warnings_of
 from tests import virtual
 
 

@@ -7,12 +7,9 @@ from dataclasses import replace
 import pytest
 
 from raftoral.interface.views import WarningView
-from raftoral.runtime.monitoring.health import (
-    ClusterSnapshot,
-    LoggedWarnings,
-    survives,
-    warnings_of,
-)
+from raftoral.runtime.monitoring.cluster_snapshot import ClusterSnapshot
+from raftoral.runtime.monitoring.fault_tolerance import survives
+from raftoral.runtime.monitoring.health import LoggedWarnings, warnings_of
 from raftoral.runtime.monitoring.symptoms import Symptoms
 from raftoral.storage.disk_space import GIB
 from tests.runtime.monitoring.health import DAY, GROUPS, NOW, THREE, group, node

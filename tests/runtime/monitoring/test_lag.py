@@ -5,7 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftoral.runtime.monitoring.health import ClusterSnapshot, survives, warnings_of
+from raftoral.runtime.monitoring.cluster_snapshot import ClusterSnapshot
+from raftoral.runtime.monitoring.fault_tolerance import survives
+from raftoral.runtime.monitoring.health import warnings_of
 from raftoral.runtime.monitoring.lag import LAG_S, LagWatch
 from raftoral.runtime.monitoring.symptoms import Symptoms
 from raftoral.transport.frame import Kind

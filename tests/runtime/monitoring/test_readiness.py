@@ -96,7 +96,7 @@ def test_a_node_with_an_outdated_key_file_waits_unless_all_have_lost_the_key(tmp
             )
             follow(
                 report,
-                "runtime/monitoring/health.py: keys merge FILE OTHER",
+                "runtime/monitoring/key_warnings.py: keys merge FILE OTHER",
                 FILE=repaired,
                 OTHER=current,
             )

@@ -8,7 +8,8 @@ import pytest
 from raftoral import Registry
 from raftoral.interface.views import GroupView, NodeView
 from raftoral.runtime.base.failing_requests import GAP_S, FailingRequests
-from raftoral.runtime.monitoring.health import ClusterSnapshot, warnings_of
+from raftoral.runtime.monitoring.cluster_snapshot import ClusterSnapshot
+from raftoral.runtime.monitoring.health import warnings_of
 from raftoral.runtime.monitoring.symptoms import RECENT_S, Symptoms
 from tests.runtime.virtual_node import virtual_node
 from tests.virtual import run

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftoral.errors import Unavailable, UnknownDefinition, UnknownRun, UsageError
 from raftoral.machines import group_time
-from raftoral.runtime.monitoring import health, state
+from raftoral.runtime.monitoring import fault_tolerance, state
 from raftoral.runtime.monitoring.symptoms import SymptomExchange
 from tests.harness.sim.faults import CALM
 from tests.harness.sim.mutants import Mutant
@@ -273,5 +273,5 @@ READ_MUTANTS: Final = (
 )
 HEALTH_MUTANTS: Final = (
     Mutant("doctor ignores what peers report", SymptomExchange, "known", _own_symptoms_only),
-    Mutant("doctor blames links that work", health, "_cut_links", _every_link_is_cut),
+    Mutant("doctor blames links that work", fault_tolerance, "_cut_links", _every_link_is_cut),
 )

@@ -15,7 +15,7 @@ from raftoral.runtime.cluster.liveness import Liveness
 from raftoral.runtime.cluster.manager import Manager
 from raftoral.runtime.cluster.members import Members
 from raftoral.runtime.execution.driver import executor
-from raftoral.runtime.monitoring import health
+from raftoral.runtime.monitoring import fault_tolerance
 from raftoral.storage.base import NodeStore
 from tests.harness.sim.mutants import Mutant
 
@@ -95,7 +95,7 @@ def _count_learners(right: Callable[..., int]) -> object:
 
 RESIZE_MUTANTS: Final = (
     Mutant("report no promoted member", Members, "_report_promoted", _returning(None)),
-    Mutant("count members that do not vote yet", health, "_spare", _count_learners),
+    Mutant("count members that do not vote yet", fault_tolerance, "_spare", _count_learners),
 )
 
 MOVE_MUTANTS: Final = (

@@ -22,7 +22,7 @@ from raftoral.raft.messages import ConfOp
 from raftoral.raft.node import RawNode
 from raftoral.runtime.backup import recovery
 from raftoral.runtime.cluster.members import PROMOTION_WAIT_S, Members
-from raftoral.runtime.monitoring import health, state
+from raftoral.runtime.monitoring import fault_tolerance, state
 from raftoral.storage.base import NodeStore
 from tests.harness.sim.cluster import CONVERGES
 from tests.harness.sim.faults import CALM
@@ -406,7 +406,7 @@ def _do_nothing(_right):
 
 SEAT_MUTANTS: Final = {
     Mutant("report a seat as a voter", management, "reported_voters", _report_all_members): NO_VOTE,
-    Mutant("count a seat in the status", health, "_spare", _spare_with_learners): SURVIVES,
+    Mutant("count a seat in the status", fault_tolerance, "_spare", _spare_with_learners): SURVIVES,
     Mutant("count a seat in a recovery", recovery, "_count_voters", _count_all_copies): RECOVERS,
     Mutant("keep the seat of a new voter", membership, "_put_groups", _keep_the_seat): ONE_ROLE,
     Mutant(
