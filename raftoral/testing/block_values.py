@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     from raftoral.lang.ir import Node
     from raftoral.lang.source import Span
 
+_SHOWN_CHARACTERS_MAX: Final = 200
+
 _EMPTY: Final = Unit(
     name="test", version=1, inputs=[], output=["none"], raises=[], records=[], enums=[], errors=[], activities=[],
     children=[], signals=[], updates=[], queries=[], search=[], functions=[], slots=0, body=[], fuel=FUEL,
@@ -51,23 +53,29 @@ class BlockValues:
 
     def value(self, node: Node, frame: Sequence[Any] = ()) -> Any:
         """Evaluate an expression. ``frame`` holds the values of its variables, by slot."""
-        # Turn the node into a function of the slots.
-        run = expression(number_calls(node, self._trial.numbers), self._context)
+        # The node calls functions by file and name, but the evaluator finds them by their index in the unit.
+        linked = number_calls(node, self._trial.numbers)
+        evaluate = expression(linked, self._context)
+        # `Shared` holds what the code can read as `self`. A test has only `self.started`.
         meter = Meter(FUEL, Shared({"started": self.started}))
-        # The meter counts down from `FUEL`. The variables that `frame` does not supply are None.
-        slots = [meter, *frame]
+        # The test has `slots` variables. Those that `frame` does not supply are None.
+        unset = [None] * (self._trial.slots - len(frame))
+        # If the evaluation uses up its fuel, `ErrorBoundary` raises that as `WorkflowFailed`, as in a run.
         with ErrorBoundary(meter):
-            return run(slots + [None] * (self._trial.slots + 1 - len(slots)))
+            return evaluate([meter, *frame, *unset])
 
     def mismatch(self, expected: Expectation, frame: Sequence[Any], notation: RwfNotation) -> str:
         """Describe a failed expectation, with both operands if it is a comparison."""
-        if expected.test is None or len(expected.operands) != 2:
+        condition, operand_types = expected.test, expected.operands
+        # An expectation that the run fails has no condition. One that is not a single operation has no operand types.
+        if condition is None or len(operand_types) != 2:
             return "the expectation is false"
-        # Item 2 of a comparison's node has its two operands, and `operands` has their types. `notation` writes a value
-        # as `.rwf` source, here shortened to 200 characters.
+        # The node of `a == b` is ["do", name of the operation, [a, b]].
+        operands = condition[2]
+        # `notation` writes a value of a given type as `.rwf` source.
         left, right = (
-            notation.typed(self.value(side, frame), kind, 200)
-            for side, kind in zip(expected.test[2], expected.operands, strict=True)
+            notation.typed(self.value(operand, frame), kind, _SHOWN_CHARACTERS_MAX)
+            for operand, kind in zip(operands, operand_types, strict=True)
         )
         return f"left is {left}, right is {right}"
 

@@ -24,9 +24,11 @@ def lost_cut_off(database: Database, restored_at: int) -> int:
     # The marker reuses the columns of a step's row: `generation` is the time of the last purge, and `created_at` the
     # newest cut-off. `execute` replaces `{results}` and `{key}` by the quoted names of the table and its key column.
     sql = "SELECT generation, created_at, arguments FROM {results} WHERE {key} = :key"
-    for purged_at, cut_off, saved in database.execute(sql, key=MARKER).rows:
-        # If the restored cluster has purged since, only the saved copy is the lost cluster's.
-        return int(cut_off if purged_at <= restored_at else saved or 0)
+    for last_purge_at, newest_cut_off, saved_cut_off in database.execute(sql, key=MARKER).rows:
+        if last_purge_at <= restored_at:
+            return int(newest_cut_off)
+        # The restored cluster has purged too, so `newest_cut_off` may be its own. The copy is NULL if none was saved.
+        return int(saved_cut_off or 0)
     return 0
 
 

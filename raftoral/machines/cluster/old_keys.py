@@ -30,13 +30,18 @@ KEY: Final = b"Ok"
 
 def record_restore(txn: Transaction, taken_at: int, now: int) -> None:
     """Update the record in the state of a backup from ``taken_at``, before that gets this release's format."""
-    if supports(management.cluster_format(txn), "rules_7"):
-        # If a restored cluster is lost in turn, the work of the first lost cluster may still be repeated.
+    # A cluster supports "rules_7" once it has finished its upgrade from 2.0. From then on, new runs escape their keys.
+    had_finished_upgrade = supports(management.cluster_format(txn), "rules_7")
+    if had_finished_upgrade:
+        # This restore needs no deadline of its own. But the lost cluster may itself have been restored from a backup of
+        # release 2.0, and that deadline still holds. `reopening` has the time at which it resumed work, or 0.
         until = deadline(txn, reopening.read(txn).at)
     else:
-        # By default, a repeated start is recognized for `ID_RETENTION_MS`. Its run may then sleep before it starts a
-        # child, but the lost cluster has started that child only if the sleep fits between the backup and now.
-        until = now + ID_RETENTION_MS + max(now - taken_at, 0)
+        # By default, a cluster recognizes a repeated start for `ID_RETENTION_MS`, so a caller may repeat one that long.
+        # Its run may then sleep for a day, and start a child, which is a new run too. The lost cluster can have started
+        # that child only if a day has passed between the backup and the restore. So the backup's age is added.
+        backup_age = max(now - taken_at, 0)
+        until = now + ID_RETENTION_MS + backup_age
     txn.put(KEY, keyspace.u64(until))
 
 
@@ -47,4 +52,4 @@ def deadline(reader: Reader, restored_at: int) -> int:
     """
     if (stored := reader.get(KEY)) is not None:
         return keyspace.number_of(stored)
-    return restored_at and restored_at + ID_RETENTION_MS
+    return restored_at + ID_RETENTION_MS if restored_at else 0

@@ -130,10 +130,13 @@ def request_of(reader: Reader, run_id: RunId, tag: str) -> tuple[Value, int]:
 
 def add(txn: Transaction, run: Run, new: Record, request: history.CellSet) -> None:
     """List an approval. One that a retry opens again keeps its age, and its decision if it has one."""
-    # Only a decided approval has ``digests``.
+    # Suppose that order-7 fails, and an operator retries it. That starts a new generation, which can open the approval
+    # again with the same token, and so the same tag. It keeps its place in the inbox (`since`), and a manager who has
+    # decided is not asked again.
     if (old := find(txn, run.id, new.tag)) is not None:
+        has_decision = bool(old.digests)
         new = old._replace(
-            generation=new.generation, due=new.due, state=DECIDED if old.digests else OPEN
+            generation=new.generation, due=new.due, state=DECIDED if has_decision else OPEN
         )
     txn.put(_key(run.id, REQUESTS, new.tag), history.encode(request, floats=True))
     put(txn, run.id, new)
@@ -194,8 +197,7 @@ def listed(
     for key, data in reader.scan(keyspace.APPROVALS, start):
         its_workflow, its_name = unpack_record(data)
         if workflow in ("", its_workflow) and name in ("", its_name):
-            # The id follows the eight bytes of ``since``.
-            run_id, tag = parse_id(key[len(keyspace.APPROVALS) + 8 :].decode())
+            run_id, tag = parse_id(_id_in_entry_key(key))
             record = find(reader, run_id, tag)
             assert record is not None, "the index refers to a missing approval"
             yield run_id, record
@@ -214,3 +216,8 @@ def _key(run_id: RunId, section: bytes, tag: str) -> bytes:
 
 def _entry_key(since: int, approval_id: str) -> bytes:
     return keyspace.APPROVALS + keyspace.u64(since) + approval_id.encode()
+
+
+def _id_in_entry_key(key: bytes) -> str:
+    """Return the approval's id, which follows the eight bytes of ``since``."""
+    return key[len(keyspace.APPROVALS) + 8 :].decode()

@@ -29,17 +29,30 @@ def unrecorded_part(call: Invocation, history: Sequence[bytes]) -> str:
 
     A value that the history has elsewhere, as in the run's input or a step's result, counts as passed on from there.
     """
-    for value in _tagged_parts(write_unverified([*call.args, *dict(call.kwargs).values()])):
-        part = ""
-        if type(value) is Moment and value.tzinfo not in (None, UTC):
-            part = "the zone of a time"
-        elif call.function and (twin := _twin_of(type(value.source), call.function)):
-            part = f"whether it is {type(value.source).__name__} or {twin}"
-        if part:
-            packed = pack(value, floats=True, bytes_max=INT_MAX)
-            if not any(packed in event for event in history):
-                return part
+    # `write_unverified` converts the arguments to the tagged form.
+    arguments = write_unverified([*call.args, *dict(call.kwargs).values()])
+    for value in _tagged_parts(arguments):
+        if (doubt := _doubt_about(value, call.function)) and not _is_in_history(value, history):
+            return doubt
     return ""
+
+
+def _doubt_about(value: Tagged, function: Callable[..., Any] | None) -> str:
+    """Describe what a recorded call of the activity ``function`` leaves open about one value, or return ""."""
+    # A `Moment` is a tagged `datetime`.
+    if type(value) is Moment and value.tzinfo not in (None, UTC):
+        return "the zone of a time"
+    kind = type(value.source)
+    # Without the activity's function, there are no annotations that could show another class.
+    if function and (twin := _twin_of(kind, function)):
+        return f"whether it is {kind.__name__} or {twin}"
+    return ""
+
+
+def _is_in_history(value: Tagged, history: Sequence[bytes]) -> bool:
+    """Return whether one of the encoded events contains the bytes of a value, including its tags."""
+    packed = pack(value, floats=True, bytes_max=INT_MAX)
+    return any(packed in event for event in history)
 
 
 def _tagged_parts(value: Any) -> Iterator[Tagged]:
@@ -67,11 +80,13 @@ def _twin_of(kind: type, function: Callable[..., Any]) -> str:
 
 def _choices(kind: type, function: Callable[..., Any]) -> Iterator[list[type]]:
     """Yield the classes that each place in a function's parameters admits: those of a union, and their subclasses."""
-    declared = (kind for name, kind in hints_of(function).items() if name != "return")
-    for place in (part for kind in declared for part in nested_types(kind, in_records=True)):
+    parameter_types = (hint for name, hint in hints_of(function).items() if name != "return")
+    places = (place for hint in parameter_types for place in nested_types(hint, in_records=True))
+    for place in places:
         members = get_args(place) if isinstance(place, UnionType) else (place,)
         classes = [each for each in members if isinstance(each, type) and layout_of(each)]
-        # Most classes with a subclass are passed as themselves, so that alone raises no doubt.
+        # Suppose that the place admits only `Charge`, and the call passes a `Charge`. The recorded run may have passed
+        # a subclass, but most calls pass the declared class itself. So that alone raises no doubt.
         if classes == [kind]:
             continue
         # The loop also visits the subclasses that it appends.

@@ -102,11 +102,7 @@ class EarlierRuns:
         # a group has applied its log, which makes `on_applied` note its runs.
         for group in [*self._unread]:
             await self._routing.barrier(group)
-        if not (by_input := self._ids.get(command.name)):
-            return
-        # Look the input up by both digests: as the caller has sent it, and as it would be stored.
-        as_sent = deduplication.input_digest(command.sent)
-        ids = by_input.get(as_sent) or by_input.get(id_conflicts.input_hash(command))
+        ids = self._ids_with_input_of(command)
         if not ids:
             return
         # A client is sending the earlier run's own start again, as after a lost response. That starts no second run.
@@ -138,7 +134,8 @@ class EarlierRuns:
         result = f"To get its result, add `id={quoted}` to this call"
         # `awaits_new_id` marks a call of `Node.run`. Any other start goes ahead, and `screening` takes a warning to its
         # caller.
-        if not op.awaits_new_id:
+        waits_for_result = op.awaits_new_id
+        if not waits_for_result:
             op.screening.warn([f"{problem} this start without an id repeats its work. {result}"])
             return
         # Only the first equal call is refused. Both digests share this list, so the runs leave it for both.
@@ -149,6 +146,14 @@ class EarlierRuns:
         raise RunConflict(
             f"{problem} another would repeat its work. {result}. To start another all the same, pass a new `id`"
         ).quoting("")
+
+    def _ids_with_input_of(self, command: StartRun) -> list[RunId] | None:
+        """Return the list in `_ids` for the workflow and the input of a start. It is that list itself, not a copy."""
+        if not (by_input := self._ids.get(command.name)):
+            return None
+        # Try both digests: of the input as the caller has sent it, and as it would be stored.
+        as_sent = deduplication.input_digest(command.sent)
+        return by_input.get(as_sent) or by_input.get(id_conflicts.input_hash(command))
 
     async def _has_other_types(self, run_id: RunId, given: bytes) -> bool:
         """Return whether a run's input has other classes or zones than ``given``. False if it cannot be read."""
