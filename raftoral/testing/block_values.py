@@ -4,8 +4,9 @@
 may call the file's functions. The evaluator runs only the code of a compiled workflow, a `Unit`. So `BlockValues` makes
 an empty unit with the test's types and functions, and evaluates each expression in that.
 
-A `Node` is compiled code as nested lists. Variables are numbered *slots* of a list, whose slot 0 is the `Meter` that
-limits the work of an evaluation. `raftoral.testing.blocks` runs the tests that do start a workflow.
+A `Node` is compiled code as nested lists. Variables are numbered *slots* of a list, whose slot 0 is a `Meter`. That
+counts the work of an evaluation down from `FUEL`, so that an endless loop fails. `raftoral.testing.blocks` runs the
+tests that do start a workflow.
 """
 
 from __future__ import annotations
@@ -49,6 +50,7 @@ class BlockValues:
         self.started = trial.clock or instant_of(START_TIME)
         compiler = Compiler(replace(_EMPTY, records=trial.records, enums=trial.enums))
         compiler.functions_of(trial.functions)
+        # The types and the functions to which an expression may refer.
         self._context = compiler.context
 
     def value(self, node: Node, frame: Sequence[Any] = ()) -> Any:
@@ -83,9 +85,12 @@ class BlockValues:
 def wrong_expectations(trial: CheckedTest, compiled: Compiled) -> Iterator[tuple[Span, str]]:
     """Yield the place and the description of each failed expectation of a test without a workflow."""
     values = BlockValues(trial)
+    # To write a value, `RwfNotation` needs the declarations of its types. An `Inspector` gets them by parsing the
+    # source and its imports again, so it is made only on first use.
     notation = RwfNotation(lambda: Inspector(compiled.source, compiled.imported.get))
     for each in trial.expectations:
         try:
+            # `test` is the condition. Only the expectation that a run fails has none, and that needs a workflow.
             if each.test and not values.value(each.test):
                 yield each.span, values.mismatch(each, (), notation)
         except WorkflowFailed as error:

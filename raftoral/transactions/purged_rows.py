@@ -1,12 +1,21 @@
-"""Records up to when the table of results was purged before a restore.
+"""Remembers how far the table of results had been purged before a cluster was restored from a backup.
 
-A cluster is restored from an old backup, in which transfer-7 has yet to debit. The original, *lost* cluster had
-completed that run, and has since purged its rows. The restored run finds no row for its debit, although that was done.
-So it must know the lost cluster's *cut-off*: the time up to which rows may have been deleted.
+A transactional step commits a row to the *table of results*, together with its own changes. The row shows that the step
+was done, and a *purge* deletes it when it is old. The table is in the application's database, so it survives the loss
+of the Raftoral cluster, and does not go back to the backup.
 
-The *marker*, a special row of the table (`raftoral.transactions.missing_rows`), has the newest cut-off of any purge.
-But the restored cluster's own purges raise that, although they delete no row that it needs. So the lost cluster's
-cut-off is first copied into the marker's column ``arguments``.
+Suppose that the backup has transfer-7 before its debit. The original, *lost* cluster went on to complete that run, and
+later purged its rows. The restored run finds no row for its debit, although that was done. To know whether a missing
+row proves anything, it needs the lost cluster's *cut-off*: the time up to which rows may have been deleted.
+
+Each purge notes its cut-off in the *marker*, a special row of the table. So the restored cluster's own purges overwrite
+the lost cluster's cut-off. Theirs is no reason for doubt, since a cluster keeps the rows of the steps that it may still
+attempt. So `save_cut_off` makes a copy. The marker has no columns of its own, and borrows those of a step's row:
+
+    column       in the marker
+    generation   the time of the last purge
+    created_at   the newest cut-off of any purge
+    arguments    the copy of the lost cluster's cut-off, as text
 """
 
 from __future__ import annotations
@@ -21,9 +30,9 @@ if TYPE_CHECKING:
 
 def lost_cut_off(database: Database, restored_at: int) -> int:
     """Return the newest cut-off of the purges from before the restore; 0 if none is recorded."""
-    # The marker reuses the columns of a step's row: `generation` is the time of the last purge, and `created_at` the
-    # newest cut-off. `execute` replaces `{results}` and `{key}` by the quoted names of the table and its key column.
+    # `execute` replaces `{results}` and `{key}` by the quoted names of the table and its key column.
     sql = "SELECT generation, created_at, arguments FROM {results} WHERE {key} = :key"
+    # The query returns one row, or none if the table has no marker.
     for last_purge_at, newest_cut_off, saved_cut_off in database.execute(sql, key=MARKER).rows:
         if last_purge_at <= restored_at:
             return int(newest_cut_off)
@@ -37,7 +46,8 @@ def save_cut_off(database: Database, since: int, restored_at: int) -> None:
 
     An earlier cut-off has deleted no row from after the backup.
     """
-    if "arguments" not in database.columns("results"):  # The table is missing or unmigrated.
+    # The table does not exist, or is from an earlier release and has yet to get this column.
+    if "arguments" not in database.columns("results"):
         return
     with database.autocommit():
         if (cut_off := lost_cut_off(database, restored_at)) > since:

@@ -1,16 +1,18 @@
-"""Records that a lost cluster may have sent the idempotency keys of release 2.0, which were not escaped.
+"""Records until when a restored cluster may repeat work that was done under the idempotency keys of release 2.0.
 
-A backup is taken on release 2.0. Then the run ``pay-Müller`` starts, and charges a card under the key
-``pay-Müller/0/charge``. The cluster is lost, and restored by this release. The shop repeats its start, which is safe
-as long as the key stays the same. But a new run sends ``pay-M%C3%BCller/0/charge``, so the card is charged again.
+An *idempotency key* lets another service recognize a repeated step. Release 2.0 put a run's id into it as it is, and
+later releases escape the id. Suppose that a backup is taken on release 2.0. Then a shop starts the run ``pay-Müller``,
+which charges a card under the key ``pay-Müller/0/charge``. The cluster is lost, and this release restores the backup.
+The shop repeats its start, which is safe as long as the key stays the same. But a new run sends
+``pay-M%C3%BCller/0/charge``, so the card is charged again.
 
 The run cannot simply send the old key: the lost cluster may have finished its upgrade after the backup, and then it has
-sent the new one. Only a person can look that up. So a run that may repeat lost work parks before a step whose key has
-two forms (`raftoral.owner.advancing`).
+sent the new one. Only a person can look that up. So a run that may repeat lost work stops and waits for an operator
+before a step whose key has two forms (`raftoral.owner.advancing`).
 
-Such a run has a restore mark, or looks like a new one, as the shop's does. So all runs count that start before a
-deadline. The key ``Ok`` of group 0 has that deadline, or 0 if no backup with the old keys was restored. Only this
-release writes it, at each restore.
+Which runs may repeat lost work? The restore marks those that are in the backup. But the shop's run is not, and looks
+like any new run. So every run that starts before a *deadline* is suspect too. This module stores that deadline under
+`KEY`, in the Raft group that has the cluster's own state. It is 0 if no backup with the old keys was restored.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ KEY: Final = b"Ok"
 
 
 def record_restore(txn: Transaction, taken_at: int, now: int) -> None:
-    """Update the record in the state of a backup from ``taken_at``, before that gets this release's format."""
+    """Store the deadline while a backup from ``taken_at`` is restored. ``txn`` must still have the backup's format."""
     # A cluster supports "rules_7" once it has finished its upgrade from 2.0. From then on, new runs escape their keys.
     had_finished_upgrade = supports(management.cluster_format(txn), "rules_7")
     if had_finished_upgrade:
@@ -48,8 +50,10 @@ def record_restore(txn: Transaction, taken_at: int, now: int) -> None:
 def deadline(reader: Reader, restored_at: int) -> int:
     """Return until when a new run may repeat work that was done under the old keys; 0 if no run can.
 
-    ``restored_at`` is the time of the last restore, or 0. Without a record, an earlier release has made that restore.
+    ``restored_at`` is the time of the last restore, or 0 if there was none.
     """
     if (stored := reader.get(KEY)) is not None:
         return keyspace.number_of(stored)
+    # This release stores a deadline at each restore. So if there was a restore, an earlier release has made it, and the
+    # lost cluster has used the old keys.
     return restored_at + ID_RETENTION_MS if restored_at else 0

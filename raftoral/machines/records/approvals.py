@@ -53,7 +53,7 @@ class Record(NamedTuple):
     """The approval whose callback is the step at ``path``.
 
     A callback is completed with a secret token, and ``tag`` is a short digest of that. The approval has been open
-    ``since`` that time, and times out at ``due``. ``by`` is who has decided it.
+    ``since`` that time, and times out at ``due``, unless that is 0. ``by`` is who has decided it.
     """
 
     tag: str
@@ -69,7 +69,7 @@ class Record(NamedTuple):
 
     @property
     def step(self) -> str:
-        """The path of the `Approval`. That of its callback has a further suffix."""
+        """The path of the `Approval`, such as ``review/refund`` if ``path`` is ``review/refund/~decision``."""
         return without_decision(self.path)
 
     @property
@@ -129,7 +129,7 @@ def request_of(reader: Reader, run_id: RunId, tag: str) -> tuple[Value, int]:
 
 
 def add(txn: Transaction, run: Run, new: Record, request: history.CellSet) -> None:
-    """List an approval. One that a retry opens again keeps its age, and its decision if it has one."""
+    """Store an approval and its request, and list it if it is open."""
     # Suppose that order-7 fails, and an operator retries it. That starts a new generation, which can open the approval
     # again with the same token, and so the same tag. It keeps its place in the inbox (`since`), and a manager who has
     # decided is not asked again.
@@ -150,7 +150,9 @@ def put(txn: Transaction, run_id: RunId, record: Record) -> None:
         txn.put(entry, pack_record([record.workflow, record.name]))
     else:
         txn.delete(entry)
-    # A withdrawn approval keeps its request, since the code may wait for it again.
+    # An approval is withdrawn when its callback is marked as abandoned, as when its branch has lost a race against a
+    # timer. That mark is removed if the code awaits the callback again. `set_state` then reopens the approval, and is
+    # not given the request. So a withdrawn approval keeps it.
     if record.state in (DECIDED, TIMED_OUT):
         txn.delete(_key(run_id, REQUESTS, record.tag))
 
@@ -182,6 +184,7 @@ def end_generation(txn: Transaction, run: Run) -> None:
 def open_of(reader: Reader, run_id: RunId) -> list[Record]:
     """Return up to `SHOWN_MAX` open approvals of a run, oldest first."""
     found = (each for each in _with_request(reader, run_id) if each.state == OPEN)
+    # The approvals come in the order of their tags. So if there are more, those shown need not be the oldest.
     return sorted(islice(found, SHOWN_MAX), key=lambda each: (each.since, each.path))
 
 

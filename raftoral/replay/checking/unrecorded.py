@@ -1,7 +1,13 @@
-"""Finds what an activity gets from its arguments, and its recorded call does not show.
+"""Finds the details of an activity's arguments that a run's history does not record.
 
-A recorded call has the values of fields, but no classes, and its times are in UTC. So ``book(Charge(500))`` and
-``book(Refund(500))`` leave the same record, and a preview cannot tell from that which of them a run has made.
+A *preview* replays a run's history with edited code, and reports whether each activity would get the same arguments.
+But a recorded call has only the values of fields, without classes, and its times are in UTC. So ``book(Charge(500))``
+and ``book(Refund(500))`` look the same there. If the edited code makes one of these calls, the preview cannot tell
+whether the run has made the same one, and must report that it does not know.
+
+A run's input and its steps' results are stored in a fuller form, as *tagged* values. A tag names the class, and a
+tagged time keeps its zone. A tagged value's ``source`` is the Python object that it was made from. A *record* is an
+object that is stored as its fields, such as a dataclass, and `layout_of` describes those; it is None for other types.
 """
 
 from __future__ import annotations
@@ -27,7 +33,8 @@ if TYPE_CHECKING:
 def unrecorded_part(call: Invocation, history: Sequence[bytes]) -> str:
     """Describe a class or a time zone in a call that may have been another one in the recorded run, or return "".
 
-    A value that the history has elsewhere, as in the run's input or a step's result, counts as passed on from there.
+    Suppose that the call passes ``Charge(500)``, and the run's input or a step's result has that very value, with its
+    class. The code is then taken to have passed it on from there, so it raises no doubt.
     """
     # `write_unverified` converts the arguments to the tagged form.
     arguments = write_unverified([*call.args, *dict(call.kwargs).values()])
@@ -65,13 +72,18 @@ def _tagged_parts(value: Any) -> Iterator[Tagged]:
 
 
 def _twin_of(kind: type, function: Callable[..., Any]) -> str:
-    """Return the name of a class with the fields of the record ``kind`` that a function takes in its place, or ""."""
+    """Return the name of another class that has the fields of ``kind``, and that a function accepts instead, or "".
+
+    For `Charge` and ``def book(entry: Charge | Refund)``, that is "Refund" if both have just ``amount: int``.
+    """
     if (layout := layout_of(kind)) is None:
         return ""
     for choices in _choices(kind, function):
         if kind not in choices:
             continue
         for other in filter(None, map(layout_of, choices)):
+            # `types` has the type of each field. `constants` are fixed entries that are stored with the fields, such as
+            # the tag field of a msgspec struct, and so would tell the two classes apart.
             has_same_fields = (other.types(), other.constants) == (layout.types(), layout.constants)
             if has_same_fields and other.name != layout.name:
                 return other.name
@@ -79,7 +91,11 @@ def _twin_of(kind: type, function: Callable[..., Any]) -> str:
 
 
 def _choices(kind: type, function: Callable[..., Any]) -> Iterator[list[type]]:
-    """Yield the classes that each place in a function's parameters admits: those of a union, and their subclasses."""
+    """Yield the record classes that each *place* in a function's parameters admits, with their subclasses.
+
+    A place is a parameter's type, or a type inside it: ``list[Charge | Refund]`` has the place ``Charge | Refund``, and
+    each field of those classes is a place too. ``kind`` is the class that the call passes.
+    """
     parameter_types = (hint for name, hint in hints_of(function).items() if name != "return")
     places = (place for hint in parameter_types for place in nested_types(hint, in_records=True))
     for place in places:

@@ -1,7 +1,8 @@
 """Keeps a script that is started again from doing its work twice.
 
-A script calls ``node.run(newsletter, issue)`` without an id, and ends at a typo. Its run stays live. Once the typo is
-fixed, the next start continues that run, and the same call would start a second one: every mail is sent twice.
+A script calls ``node.run(newsletter, issue)`` without an id, and crashes at a typo. Its run stays stored, unfinished.
+Once the typo is fixed, the script is started again, and its node continues that run. But the script also repeats its
+call, which would start a second run: every mail is sent twice.
 
 So if a node is the only one of its cluster, it notes its unfinished runs when it starts, before any of them can end. It
 refuses the first call with the same workflow and input, and names the run. A later equal call is accepted, since a
@@ -35,7 +36,7 @@ if TYPE_CHECKING:
     from raftoral.runtime.history.histories import Histories
 
 RUNS_MAX: Final = 10_000
-"""How many runs are read at a start. A node with more belongs to no script."""
+"""How many runs are read when the node starts. A script is unlikely to have more, and further ones are not noted."""
 
 
 class EarlierRuns:
@@ -81,10 +82,9 @@ class EarlierRuns:
             by_input = self._ids.setdefault(run.name, {})
             ids = by_input.setdefault(run.input_hash, [])
             ids.append(run_id)
-            # The same call can give another stored input next time, as when the fix has added a parameter with a
-            # default. So also file the run under the digest of the input as the caller sent it. `run.request` joins the
-            # start's request id and a digest, part of which covers the input. Runs of older releases have no such
-            # digest.
+            # Suppose that the fix adds a parameter with a default. The same call then has another stored input. So also
+            # file the run under the digest of the input as the caller sent it. That is a part of the digest of the
+            # whole start, which is stored in `run.request`. It is empty for the runs of older releases.
             _, start_digest = runs.split_start(run.request)
             if sent := deduplication.input_digest(start_digest):
                 by_input.setdefault(sent, ids)
@@ -113,11 +113,12 @@ class EarlierRuns:
             return
         # The digests ignore classes and time zones, so `Refund(500)` has found the runs of `Charge(500)` too.
         equal = [each for each in [*ids] if not await self._has_other_types(each, command.input)]
-        # A concurrent call may have been refused for these runs meanwhile.
+        # During those awaits, a concurrent call may have been refused, which removes its runs from `ids` (see below).
         if not ids:
             return
         if not equal:
-            # The script may also have renamed a class, and would then repeat its work. So name the run.
+            # This is probably other work, so it may start. But the fix may just have renamed a class, and then the work
+            # is repeated. So `screening.warn` sends the caller a warning that names the run.
             op.screening.warn(
                 [
                     f"run {ids[0]} was unfinished when this node started, and its input differs only in a class or a "
@@ -132,13 +133,13 @@ class EarlierRuns:
             "Unless it was stopped, such a run continues by itself, so"
         )
         result = f"To get its result, add `id={quoted}` to this call"
-        # `awaits_new_id` marks a call of `Node.run`. Any other start goes ahead, and `screening` takes a warning to its
-        # caller.
+        # `Node.run` sets this flag. Any other start goes ahead, with a warning.
         waits_for_result = op.awaits_new_id
         if not waits_for_result:
             op.screening.warn([f"{problem} this start without an id repeats its work. {result}"])
             return
-        # Only the first equal call is refused. Both digests share this list, so the runs leave it for both.
+        # Forget these runs, so that the next equal call is accepted. The list is changed in place, since `_ids` may
+        # have it under two digests.
         refused_for = {*equal}
         ids[:] = [each for each in ids if each not in refused_for]
         # A caller that may not read the data of runs gets errors without the text that they quote. `quoting("")` says
@@ -169,6 +170,8 @@ def _differs_in_type(old: object, new: object) -> bool:
     Values are not compared. A fix may change a default or a validator, and the script's call still means the same work.
     It may also add an annotation, which turns plain data into an object.
     """
+    # A stored value's *tag* names its Python class, and plain data has none. A tag that starts with `DEFAULTS` names no
+    # class: it lists the arguments that have their defaults.
     tags = {tag for tag in map(outer_tag, (old, new)) if tag and not tag.startswith(DEFAULTS)}
     if len(tags) > 1:
         return True
