@@ -117,22 +117,22 @@ class Barrier(NamedTuple):
 
         The caller deals with older messages that rivals are already waiting for.
         """
-        # Place 3 of the module's list. `rivals.ahead` are the inlets that the rivals have yet to reach.
+        # Place 1 of the module's list. `rivals.open` are the inlets at which the rivals already wait, and
+        # `rivals.ahead` those that they have yet to reach. The sources are asked first, so that they have responded by
+        # the time that a wait for steps ends.
+        sources = self.sources(reader, run, rivals.open | rivals.ahead)
+        # A message that an early release has stored has no time (`at` is 0), so no source can be asked about it.
+        is_undelivered = (
+            sources and arrival.at and not self.passed(run, sources, [time_before(run, arrival)])
+        )
+        # Place 3.
         if earlier_at(reader, run, replay, rivals.ahead, arrival):
             return Behind.STEP
         # Place 4. `rivals.deciding` are the messages that they have read, and can end with.
         if mailboxes.any_before(reader, run, rivals.deciding, arrival.at):
             return Behind.STEP
-        # The rest is place 1. A rival that is still subscribing to a topic has yet to get the events that were
-        # published earlier.
-        if rivals.is_subscribing:
-            return Behind.DELIVERY
-        # `rivals.open` are the inlets at which the rivals already wait.
-        sources = self.sources(reader, run, rivals.open | rivals.ahead)
-        # A message that an early release has stored has no time (`at` is 0), so no source can be asked about it.
-        if sources and arrival.at and not self.passed(run, sources, [time_before(run, arrival)]):
-            return Behind.DELIVERY
-        return None
+        # A rival that is still subscribing to a topic has yet to get the events that were published earlier.
+        return Behind.DELIVERY if is_undelivered or rivals.is_subscribing else None
 
 
 def time_before(run: Run, arrival: Arrival) -> int:

@@ -42,7 +42,7 @@ from raftoral.replay.waits import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
     from raftoral.replay.interpreter import Replay
     from raftoral.replay.joins import Branch
@@ -106,11 +106,13 @@ def rivals_of(
     has_earlier: Callable[[], bool] = lambda: True,
     *,
     has_sources: bool = True,
+    ending: Sequence[Join] = (),
 ) -> Rivals | None:
     """Return by which messages a wait can be beaten; None if there are none, or if its branch cannot win.
 
     Reading a branch's code takes time, and is needless if no earlier message can exist. ``has_earlier`` says whether
     the run has one unread, and ``has_sources`` whether one may be on its way from an outbox or a topic.
+    The busy branches of the ``ending`` contests have lost, so they do not count.
     """
     path = own.path
     open_now, ahead = set[Inlet](), later_rivals(replay, path)
@@ -129,7 +131,8 @@ def rivals_of(
             # Subscribing is a message (`AskWait`) to a topic's *hub*, the built-in run that keeps its events.
             elif isinstance(wait, AskWait) and wait.effect.name == topic_ids.SUBSCRIBE:
                 is_subscribing |= topic_ids.is_hub_id(wait.effect.target)
-        if not rival.cancelling and any(isinstance(wait, _WORK) for wait in waits):
+        has_lost = rival.cancelling or any(rival.join is each for each in ending)
+        if not has_lost and any(isinstance(wait, _WORK) for wait in waits):
             busy.append(rival)
         deciding |= _deciding(rival)
     if busy and has_earlier():
@@ -155,19 +158,16 @@ def deciding_messages(replay: Replay, path: str) -> Messages:
     return NO_MESSAGES.union(*map(_deciding, rival_branches(replay, path, _may_win)))
 
 
-def surely_beats(replay: Replay, path: str, other: str) -> bool:
-    """Return whether the success of the wait at ``path`` surely ends a race that the wait at ``other`` is in."""
-    rivals = [*rival_branches(replay, other)]
+def contests_won_by(replay: Replay, path: str) -> Iterator[Join]:
+    """Yield the contests that surely end if the wait at ``path`` succeeds, innermost first."""
     for waiting in replay.branches_at(path):
         branch = waiting
-        # Walk outwards for as long as the end of a branch is the end of its race, and of the branch around that.
-        while (join := branch.join) is not None and join.plan.mode == RACE:
-            if branch.cancelling or not lookahead.is_last(branch.generator):
+        while (join := branch.join) is not None and not branch.cancelling:
+            needs_one = join.plan.mode == RACE or join.plan.enough == join.done + 1
+            if not (needs_one and lookahead.is_last(branch.generator)):
                 break
-            if any(branch is each for each in rivals):
-                return True
+            yield join
             branch = join.parent
-    return False
 
 
 def fellows(replay: Replay, wait: CallbackWait) -> tuple[Join | None, int]:

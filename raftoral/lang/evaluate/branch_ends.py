@@ -86,9 +86,7 @@ def last_step_from_end(body: nodes.Block) -> int:
     """Return the position, from the end, of the step or sleep that surely ends a branch: 1 is last, and 0 is none."""
     for position, statement in enumerate(reversed(body), 1):
         if not isinstance(statement, (*_INSTANT, nodes.Give)):
-            is_step = isinstance(
-                statement, nodes.Compute | nodes.Call | nodes.Sleep | nodes.SleepUntil
-            )
+            is_step = isinstance(statement, nodes.Compute | nodes.Sleep | nodes.SleepUntil)
             return position if is_step else 0
     return 0
 

@@ -358,6 +358,41 @@ async def test_a_third_branch_does_not_pass_a_message_that_waits(third):
     assert len(BEATS) >= 4 or "lease" not in third
 
 
+def pay_if_confirmed():
+    if (yield from Race(None, ReceiveSignal("confirm"), Sleep("5s"))).index == 0:
+        return
+    yield from ReceiveSignal("never")
+
+
+@durable
+def inner_deadline():
+    return (yield from Race("race", busy=remind_then("withdraw"), paid=pay_if_confirmed())).name
+
+
+@virtual
+async def test_the_deadline_of_an_inner_race_lets_no_message_pass_an_outer_rival():
+    async with virtual_node(Registry.of(inner_deadline, work)) as node:
+        await started(node, inner_deadline)
+        await node.signal("r", "withdraw")
+        await node.signal("r", "confirm")
+        assert (await node.reaches("r", "completed", 30)).result == "busy"
+
+
+@durable
+def first_of_three():
+    branches = limited_reminder(), ReceiveSignal("withdraw", str), Sleep("5s")
+    return (yield from Parallel("first", *branches).enough(1)).values()
+
+
+@virtual
+async def test_a_timer_that_is_enough_does_not_pass_a_message_that_waits():
+    async with virtual_node(Registry.of(first_of_three, work)) as node:
+        await started(node, first_of_three)
+        await node.signal("r", "sign")
+        await node.signal("r", "withdraw", "withdrawn")
+        assert (await node.reaches("r", "completed", 30)).result == ["withdrawn"]
+
+
 @durable
 def refunding():
     won = yield from Race(
