@@ -67,5 +67,5 @@ def _resolve(declared: ast.SignalDef | ast.UpdateDef, origin: Definitions) -> Me
     kind = origin.type_of(declared.record)
     if isinstance(kind, RecordType) and (record := origin.known.records.get(kind.name)):
         return Message(declared.name, verb, record.fields, result, is_bare=False)
-    value = Field(ast.Ident(declared.record.span, "value"), kind, default=None, origin=origin)
-    return Message(declared.name, verb, {"value": value}, result, is_bare=True)
+    only_param = Field(ast.Ident(declared.record.span, "value"), kind, default=None, origin=origin)
+    return Message(declared.name, verb, {"value": only_param}, result, is_bare=True)

@@ -112,16 +112,25 @@ def if_statement(checker: Body, node: ast.If) -> Checked:
         ends += [] if exits else [checker.narrowed_at_end]
     else:
         ends.append(checker.narrowed)
-    # After `if x is none { x = 0 }`, `x` is not none: one path has tested it, and the other has assigned a value, which
-    # the key "3.=" records. So keep a key if every path has it in one of these two forms.
-    checker.narrowed = frozenset(
-        key
-        for branch_end in ends
-        for key in branch_end
-        if all({key, f"{key}.="} & end for end in ends)
-    )
+    checker.narrowed = _not_none_on_all_paths(ends)
     checker.steps = after
     return ["if", arms, otherwise], always_exits
+
+
+def _not_none_on_all_paths(ends: list[frozenset[str]]) -> frozenset[str]:
+    """Return what is not none after an `if`, given what is not none at the end of each path through it.
+
+    The sets hold strings. If `x` has slot 3, then "3" says that a test has found `x` not to be none, and "3.=" that `x`
+    was assigned a value. After ``if x is none { x = 0 }``, one path has {"3.="} and the other {"3"}. Either is enough,
+    so the result has "3".
+    """
+
+    def holds(key: str, end: frozenset[str]) -> bool:
+        is_tested, is_assigned = key in end, f"{key}.=" in end
+        return is_tested or is_assigned
+
+    candidates = {key for end in ends for key in end}
+    return frozenset(key for key in candidates if all(holds(key, end) for end in ends))
 
 
 def match(checker: Body, node: ast.Match) -> Checked:
@@ -172,8 +181,10 @@ def _bind(
     after an error.
     """
     for name, bound, ir in checked.bound:
-        # The name binds the whole subject, whose type is optional. `required` is a type without its `?`.
-        is_optional_subject = ir is checked.ir and bound != required(kind)
+        # In ``case x`` the name is the whole pattern, and not a part of one. So it has the subject's type, ``kind``.
+        is_whole_pattern = ir is checked.ir
+        # `required` turns ``int?`` into ``int``, so it changes only an optional type.
+        is_optional_subject = is_whole_pattern and bound != required(kind)
         if is_optional_subject and not _is_none_unmatched(cover, rows, kind):
             bound = required(kind)
         # `ir` is ["bind", slot]. Variables of patterns have the same role as those of loops: they cannot be assigned
@@ -237,7 +248,7 @@ def try_statement(checker: Body, node: ast.Try) -> Checked:
     """Return the IR of a `try`."""
     if not node.catches and node.final is None:
         checker.error("RWF0001", "`try` needs a `catch` or a `finally`", node.span)
-    before_finally = checker.before_finally
+    outer_before_finally = checker.before_finally
     checker.before_finally |= node.final is not None
     body, exits = checker.block(node.block)
     catches: Node = []
@@ -245,14 +256,14 @@ def try_statement(checker: Body, node: ast.Try) -> Checked:
         block, block_exits = catch(checker, handler, node)
         catches.append(block)
         exits = exits and block_exits
-    checker.before_finally = before_finally
+    checker.before_finally = outer_before_finally
     final: Node | None = None
     if node.final is not None:
         # No jump may leave a `finally`, so hide the enclosing loops from `break` and `continue`.
-        loops, before = checker.loop_depth, checker.in_finally
+        outer_loops, outer_in_finally = checker.loop_depth, checker.in_finally
         checker.loop_depth, checker.in_finally = 0, True
         final, block_exits = checker.block(node.final)
-        checker.loop_depth, checker.in_finally = loops, before
+        checker.loop_depth, checker.in_finally = outer_loops, outer_in_finally
         exits = exits or block_exits
     return ["try", body, catches, final], exits
 

@@ -302,21 +302,12 @@ def _rewrite_run(
     txn = context.txn
     run = runs.find(txn, run_id)
     assert run is not None, "it was just written"
-    # The command has started a new generation. Today's handler has kept the earlier history, and entered it in the
-    # expiry index under its end plus its retention. Undo both. If that generation was live, it has ended just now.
     if old is not None and old.generation != run.generation:
-        keyspace.clear(txn, keyspace.history_prefix(run_id, old.generation))
-        ended_age = context.now if old.live else old.ended_age
-        txn.delete(keyspace.removable_key(ended_age + old.retention, old.generation, run_id))
+        _drop_generation(context, old)
     events = _events(txn, run_id)
-    # Has this arrival appended an event, and so taken the history over the limits, as measured in the old encoding?
-    if (
-        is_arrival
-        and old is not None
-        and len(events) > old.length
-        and _is_too_long([*map(legacy.downgrade_event, events)])
-    ):
-        # The termination takes the place of the event that has just arrived.
+    if is_arrival and old is not None and _has_grown_too_long(old, events):
+        # The termination takes the place of the event that has just arrived. So go back to the earlier length, and,
+        # in case that event was a cancellation, to the earlier `cancel_asked`.
         run = run._replace(length=old.length, cancel_asked=old.cancel_asked)
         run = end_run(context, run, _termination_event())
         events = _events(txn, run_id)
@@ -326,6 +317,19 @@ def _rewrite_run(
     for key, value in state.encode_run(run, events):
         if txn.get(key) != value:
             txn.put(key, value)
+
+
+def _drop_generation(context: CommandContext, old: runs.Run) -> None:
+    """Delete a history that the command has replaced. Today's handler keeps it, and lists it in the expiry index."""
+    keyspace.clear(context.txn, keyspace.history_prefix(old.id, old.generation))
+    # The index lists it under the time at which it expires. If it was live before the command, it has ended just now.
+    ended_age = context.now if old.live else old.ended_age
+    context.txn.delete(keyspace.removable_key(ended_age + old.retention, old.generation, old.id))
+
+
+def _has_grown_too_long(old: runs.Run, events: Sequence[bytes]) -> bool:
+    """Return whether the command has appended to a history, which exceeds the limits in the encoding of 0.1.0."""
+    return len(events) > old.length and _is_too_long([*map(legacy.downgrade_event, events)])
 
 
 def _events(reader: Reader, run_id: RunId) -> list[bytes]:

@@ -46,7 +46,7 @@ class _Loss(NamedTuple):
     at: int
     node: int
     is_unwitnessed: bool
-    edited: list[Any]
+    edits: list[Any]
     """``[successor, versions]`` for each successor that has other code, such as ``[2, ["order/3"]]``."""
     is_awaited: bool = False
     """The member may have stopped, and has not been back since."""
@@ -74,10 +74,10 @@ def of_run(reader: Reader, run: Run) -> dict[Millis, UnsafeLoss]:
 
     Subtracting `Run.clock_offset` converts a log time to the time that the run's history uses.
     """
-    code, found = f"{run.name}/{run.version}", {}
+    version, found = f"{run.name}/{run.version}", {}
     for loss in _losses(reader):
         # The code differs for this run if its current owner is a successor with another digest for its version.
-        is_edit = code in dict(loss.edited).get(run.owner, ())
+        is_edit = version in dict(loss.edits).get(run.owner, ())
         # Without a list from the lost member, any run may have had an attempt.
         may_have_run = loss.interrupted is None or run.id in loss.interrupted
         if may_have_run and (loss.is_unwitnessed or is_edit):
@@ -95,16 +95,16 @@ def publish_code(txn: Transaction, command: Publish, lost_at: int | None) -> Non
     ``lost_at`` is the time at which its former process counts as lost, or None if that stopped in order. The member is
     its own successor then, so the loss is recorded if its code has changed.
     """
-    # ``code`` has an entry "NAME/VERSION DIGEST" for each version of a workflow.
-    node, code = command.node, command.code
+    # ``digests`` has an entry "NAME/VERSION DIGEST" for each version of a workflow.
+    node, digests = command.node, command.code
     if lost_at is not None:
-        edits = _edits(txn, node, {node: code})
+        edits = _edits(txn, node, {node: digests})
         _add(
             txn,
-            _Loss(lost_at, node, is_unwitnessed=False, edited=edits, last_stamp=command.last_stamp),
+            _Loss(lost_at, node, is_unwitnessed=False, edits=edits, last_stamp=command.last_stamp),
         )
-    if code:
-        txn.put(keyspace.code_key(node), pack_record(code))
+    if digests:
+        txn.put(keyspace.code_key(node), pack_record(digests))
     elif txn.get(keyspace.code_key(node)) is not None:
         txn.delete(keyspace.code_key(node))
 
@@ -132,28 +132,33 @@ def note_takeover(
     was_stopping: bool,
 ) -> None:
     """Record a takeover if it is unwitnessed, or if one of the ``successors`` has other code."""
-    codes = {node: _read(txn, keyspace.code_key(node)) for node in successors}
-    edits = _edits(txn, lost, codes)
+    digests = {node: _read(txn, keyspace.code_key(node)) for node in successors}
+    edits = _edits(txn, lost, digests)
     # A member that was shutting down in order (``was_stopping``) may also return and name the runs that had attempts.
     _add(txn, _Loss(at, lost, is_unwitnessed, edits, is_awaited=is_unwitnessed or was_stopping))
 
 
-def _edits(reader: Reader, lost: NodeId, codes: dict[NodeId, list[str]]) -> list[Any]:
-    """Return `_Loss.edited`: the versions in which each successor's code differs from that of the member ``lost``."""
+def _edits(reader: Reader, lost: NodeId, digests: dict[NodeId, list[str]]) -> list[Any]:
+    """Return `_Loss.edits`: the versions in which each successor's code differs from that of the member ``lost``."""
     old = _read(reader, keyspace.code_key(lost))
-    return [[node, edited] for node, new in codes.items() if (edited := _edited(old, new))]
+    return [
+        [node, versions]
+        for node, new in digests.items()
+        if (versions := _changed_versions(old, new))
+    ]
 
 
-def _edited(old: list[str], new: list[str]) -> list[str]:
+def _changed_versions(old: list[str], new: list[str]) -> list[str]:
     """Return the versions of workflows that both lists have, with different digests."""
     # An entry is "NAME/VERSION DIGEST".
-    names = {entry.rpartition(" ")[0] for entry in old}
-    return sorted(names.intersection(entry.rpartition(" ")[0] for entry in {*new} - {*old}))
+    old_versions = {entry.rpartition(" ")[0] for entry in old}
+    new_or_changed = {entry.rpartition(" ")[0] for entry in {*new} - {*old}}
+    return sorted(old_versions & new_or_changed)
 
 
 def _add(txn: Transaction, loss: _Loss) -> None:
     """Store a loss if it is unsafe. After any other, a step is simply repeated."""
-    if loss.is_unwitnessed or loss.edited:
+    if loss.is_unwitnessed or loss.edits:
         _store(txn, [*_losses(txn), loss][-KEPT:])
 
 

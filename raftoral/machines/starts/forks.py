@@ -74,9 +74,10 @@ def split(command: commands.Adopt) -> list[commands.StageFork | commands.Adopt]:
             starts.append(position)
             size = 0
         size += len(data) + EVENT_OVERHEAD_BYTES
-    # The usual case: the events fit into one entry. The loop's test leaves out the last event's overhead, so this does
-    # too.
-    if len(starts) == 1 and size <= FORK_BYTES_MAX + EVENT_OVERHEAD_BYTES:
+    # Usually one share holds all events, and the command stays as it is. But if that share is one oversized event, the
+    # command still needs a digest: `check_size` accepts so many bytes only from a command that has one.
+    is_oversized = size - EVENT_OVERHEAD_BYTES > FORK_BYTES_MAX
+    if len(starts) == 1 and not is_oversized:
         return [command]
     digest = sha256(pack_record([command.run_id, events, times])).digest()
     stages = [
@@ -132,32 +133,16 @@ def _is_large(events: list[bytes]) -> bool:
 
 def fork(context: CommandContext, command: commands.Adopt) -> Result:
     """Start a fork, or join the one that a duplicate of the command has started."""
-    # Check the syntax of the ids. The source may be a child run, whose id has a longer form.
-    runs.check_run_id(command.run_id)
-    runs.check_child_id(command.source_id)
-    # Refuse the fork if its id belongs to another Raft group. `fenced` also covers the new ids that this group has
-    # passed on to a group that was added later.
-    check_slot(context.txn, command.run_id, fenced=True)
-    # `search` names the attributes by which users can find the run.
-    search.check_names(command.search)
-    source = f"{command.source_id}@{command.position}"
+    _check_names(context, command)
     if command.staged:
-        _check_digest(command.staged)
-        staged_events, staged_times = staged_forks.take(context.txn, command.staged)
-        command = replace(
-            command, events=staged_events + command.events, times=staged_times + command.times
-        )
-    existing = runs.find(context.txn, command.run_id)
-    if existing is not None:
-        same = (source, command.name, command.version)
-        if (existing.forked_from, existing.name, existing.version) != same:
-            raise Refused("run_conflict", f"run {existing.id} exists; fork under another id")
-        return ok_result(*results.Started("joined", existing.version))
+        command = _with_staged_events(context, command)
+    if (existing := runs.find(context.txn, command.run_id)) is not None:
+        return _join(existing, command)
     # Refuse for now if the group has its maximum number of live runs.
     check_capacity(context.txn)
-    # Suppose that an operator has set the cluster's time back by an hour since the source started. The source's history
-    # keeps its own clock, which is then `ahead` by an hour. The fork continues on that clock (`clock_offset`, below),
-    # so that the copied timers stay right.
+    # Suppose that an operator has set the cluster's clock back by an hour since the source started. The source's
+    # history stays on the old clock, which is `ahead` by an hour. So does the fork, to keep the copied timers right.
+    # No timer can be due after `DUE_MAX`, the end of the year 9999, so a clock beyond that is invalid.
     if context.now + command.ahead > history.DUE_MAX:
         raise UsageError("the time of a fork must be before the year 10000")
     events = _decode_prefix(command)
@@ -166,48 +151,9 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
     started = events[0]
     assert isinstance(started, RunStarted), "checked with the prefix"
     input_hash = sha256(normalize_packed(pack(started.input, floats=True))).digest()
-    # A run that has been purged leaves a *tombstone*, which reserves its id for a while. The error says whether that
-    # run had the same workflow and input.
-    tombstone = purged_runs.find(context.txn, command.run_id)
-    if tombstone is not None:
-        work = purged_runs.work_digest(command.name, input_hash)
-        raise id_reserved_error(command.run_id, tombstone, same=tombstone.work == work)
-    # An earlier run with this id may still have descendants. The ids of children consist of their parent's id,
-    # generation and step, so the fork's children could collide with those.
-    if generation_counters.is_kept(context.txn, command.run_id):
-        raise Refused(
-            "run_conflict",
-            f"an earlier run {command.run_id} may still have descendants; fork under another id",
-        )
-    # Refuse for now if the stored data of such an earlier run is still being deleted.
-    retention.check_cleared(context.txn, command.run_id)
-    # The id is free, so build the run's record. ``meaning_hash`` and ``catalog_index`` identify the version's code.
-    # ``key_generation`` goes into the idempotency keys of the fork's steps. ``restored`` says that the source comes
-    # from a backup, and may have done more than the copied events show. The *owner* is the node that will execute the
-    # run.
-    run = transitions.next_record(
-        Transition.FORK,
-        old=None,
-        id=command.run_id,
-        name=command.name,
-        version=command.version,
-        meaning_hash=command.meaning_hash,
-        input_hash=input_hash,
-        catalog_index=command.catalog_index,
-        started_at=context.now,
-        generation=command.generation + 1,
-        key_generation=command.generation + 1,
-        cancel_asked=any(isinstance(event, CancelRequested) for event in events),
-        search=tuple(command.search),
-        forked_from=source,
-        labels=command.labels,
-        encrypted=bool(history.sealed_in(started.input)),
-        retention=command.retention,
-        id_retention=command.id_retention,
-        restored=command.restored,
-        clock_offset=context.offset - command.ahead,
-        **owners.owner_fields(context, owners.default_owner(context.txn, command.run_id)),
-    )
+    _check_no_remains(context, command, input_hash)
+    run = _new_record(context, command, started, events, input_hash, started_at=context.now)
+
     # The first event describes the run, so it must describe the fork instead of the source.
     events[0] = started._replace(
         version=run.version,
@@ -219,20 +165,19 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
     now = context.time_of(run)
     # The copied events keep their times, if the command has them, but none may be in the future.
     times = [Millis(min(at, now)) for at in command.times] or [now] * len(events)
-    # A fork made a day later would time out at once, so the time limits of its open steps may start again.
+    # A fork made a day later would time out at once, so the command may ask to restart the limits of unfinished steps.
     if command.renews:
         generations.renew_limits(now, events, times)
-    # The copy may end while the source was paused, but the fork is not paused, so record that. Otherwise, after a
-    # crash, the owner would conclude from the pause that no attempt can have been running. Histories with older rules
-    # do not get this event.
-    if rules_of(started.rules).forks_lift_pauses and generations.ends_paused(events):
+    if _needs_resume(started, events):
         events.append(history.Resumed())
         times.append(now)
-    # A fork that copies a cancellation only cleans up, so it need not wait in the queue.
+    # A fork that is put into a queue is paused until its turn. One that copies a cancellation only cleans up, so it
+    # need not wait.
     if command.queue and not run.cancel_asked:
         run = enqueue(context, run, command.queue, command.key, command.priority)
         events.append(history.Paused(queued_runs.reason_of(run)))
         times.append(now)
+
     # Suppose that the source has charged a card and then refunded it. If the fork charged under the same idempotency
     # key, the provider would ignore it. `renewed_keys` lists such keys, which the fork must not send unchanged.
     renewed_keys.store(context, run.id, command.renewed_keys)
@@ -242,6 +187,107 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
         context, old=None, run=run, events=events, times=times, originals=originals
     )
     return ok_result(*results.Started("started", run.version))
+
+
+def _check_names(context: CommandContext, command: commands.Adopt) -> None:
+    """Refuse a fork whose ids or search attributes are malformed, or whose id belongs to another Raft group."""
+    runs.check_run_id(command.run_id)
+    # The source may be a child run, whose id has a longer form.
+    runs.check_child_id(command.source_id)
+    # An id hashes to a *slot*, and each slot belongs to one group. With `fenced`, a new id is also refused if this
+    # group has handed its slot over to a group that was added later.
+    check_slot(context.txn, command.run_id, fenced=True)
+    search.check_names(command.search)
+
+
+def _with_staged_events(context: CommandContext, command: commands.Adopt) -> commands.Adopt:
+    """Take the events that were sent ahead out of the store, and return the command with them before its own."""
+    _check_digest(command.staged)
+    events, times = staged_forks.take(context.txn, command.staged)
+    return replace(command, events=events + command.events, times=times + command.times)
+
+
+def _fork_point(command: commands.Adopt) -> str:
+    """Return the source and the position of a fork, such as "order-7@12"."""
+    return f"{command.source_id}@{command.position}"
+
+
+def _join(existing: runs.Run, command: commands.Adopt) -> Result:
+    """Answer a command whose id is in use: it succeeds if that run is the same fork, and is refused otherwise."""
+    same = (_fork_point(command), command.name, command.version)
+    if (existing.forked_from, existing.name, existing.version) != same:
+        raise Refused("run_conflict", f"run {existing.id} exists; fork under another id")
+    return ok_result(*results.Started("joined", existing.version))
+
+
+def _check_no_remains(context: CommandContext, command: commands.Adopt, input_hash: bytes) -> None:
+    """Refuse a fork if an earlier run with its id has been purged, but has left something behind."""
+    # A *tombstone* reserves the id for a while. The error says whether that run had the same workflow and input.
+    tombstone = purged_runs.find(context.txn, command.run_id)
+    if tombstone is not None:
+        work = purged_runs.work_digest(command.name, input_hash)
+        raise id_reserved_error(command.run_id, tombstone, same=tombstone.work == work)
+    # The earlier run's generation is remembered while it may have descendants. The ids of children consist of their
+    # parent's id, generation and step, so the fork's children could collide with those.
+    if generation_counters.is_kept(context.txn, command.run_id):
+        raise Refused(
+            "run_conflict",
+            f"an earlier run {command.run_id} may still have descendants; fork under another id",
+        )
+    # Refuse for now if the earlier run's data is still being deleted.
+    retention.check_cleared(context.txn, command.run_id)
+
+
+def _new_record(
+    context: CommandContext,
+    command: commands.Adopt,
+    started: RunStarted,
+    events: list[Event],
+    input_hash: bytes,
+    *,
+    started_at: Millis,
+) -> runs.Run:
+    """Return the record of a fork that copies ``events``, the first of which is ``started``."""
+    # The fork's history succeeds the source's, so it continues that numbering.
+    generation = command.generation + 1
+    return transitions.next_record(
+        Transition.FORK,
+        old=None,
+        id=command.run_id,
+        name=command.name,
+        # These three identify the workflow's code.
+        version=command.version,
+        meaning_hash=command.meaning_hash,
+        catalog_index=command.catalog_index,
+        input_hash=input_hash,
+        started_at=started_at,
+        generation=generation,
+        # This one goes into the idempotency keys of the fork's steps.
+        key_generation=generation,
+        cancel_asked=any(isinstance(event, CancelRequested) for event in events),
+        search=tuple(command.search),
+        forked_from=_fork_point(command),
+        labels=command.labels,
+        encrypted=bool(history.sealed_in(started.input)),
+        retention=command.retention,
+        id_retention=command.id_retention,
+        # A source that was restored from a backup may have done more than its history shows. Like that source, the
+        # fork then stops for an operator before a step that is not safe to repeat.
+        restored=command.restored,
+        clock_offset=context.offset - command.ahead,
+        # The *owner* is the node that will execute the run.
+        **owners.owner_fields(context, owners.default_owner(context.txn, command.run_id)),
+    )
+
+
+def _needs_resume(started: RunStarted, events: list[Event]) -> bool:
+    """Return whether the copied events end in a pause of the source, which a `Resumed` event must end for the fork.
+
+    The fork does not inherit the pause. Suppose that its history did not say so, and that its node crashed during a
+    charge. The next node would see a paused run, and conclude that no charge can have begun.
+    """
+    # Earlier releases added no such event, and a history keeps the behaviour of the release that started it.
+    return rules_of(started.rules).forks_lift_pauses and generations.ends_paused(events)
 
 
 def _decode_prefix(command: commands.Adopt) -> list[Event]:

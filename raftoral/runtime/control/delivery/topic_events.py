@@ -34,17 +34,17 @@ async def prepare(asks: Asks, group: GroupId, message: send_queue.Forward) -> by
         raise Unavailable("another leader has delivered the event meanwhile")
     if encryption.is_on or message.encrypted:
         run_id = RunId(message.to)
-        # `message.encrypted` says whether the subscriber was encrypted when it subscribed. One that was plain may have
-        # been encrypted since, so `for_run` looks again before it decrypts the payload.
-        if not (message.encrypted or await _waits_for_retry(asks, run_id)):
+        if message.encrypted or await _is_encrypted_if_retried(asks, run_id):
+            is_payload_plain = sealed_in(unpack(payload)) is None
+            if is_payload_plain:
+                payload = await encryption.seal(payload)
+        else:
+            # `for_run` decrypts an encrypted payload, unless the subscriber has become encrypted since it subscribed.
             payload = await asks.for_run(run_id, payload)
-        # The subscriber is encrypted, or will be, and the payload is plain.
-        elif sealed_in(unpack(payload)) is None:
-            payload = await encryption.seal(payload)
     return message.command_with(payload)
 
 
-async def _waits_for_retry(asks: Asks, run_id: RunId) -> bool:
+async def _is_encrypted_if_retried(asks: Asks, run_id: RunId) -> bool:
     """Return whether a plain subscriber has ended, and would be encrypted by a retry.
 
     Only that retry can read the event, so the payload must be encrypted. A retry encrypts a plain run if the cluster's

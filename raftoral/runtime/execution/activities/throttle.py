@@ -73,7 +73,7 @@ class _Producer:
     """The estimated size of its next result: the largest recent one, which decays with each smaller one."""
     load: float = 0
     """The bytes of its pending results and reservations."""
-    has_overflowed: bool = False
+    has_recalled: bool = False
     """Whether it has reached its limit once. At that point its attempts that waited for threads or processes were
     withdrawn, so that they wait here."""
     results: list[LargeResult] = field(default_factory=list)
@@ -91,10 +91,11 @@ def producer_of(attempt: Attempt) -> tuple[str, str]:
 class Throttle(Runner):
     """A runner that only delays: it keeps the attempts of `producers` until the log has room for their results."""
 
-    def __init__(self, sink: Sink, withdraw: Callable[[Attempt], bool]) -> None:
+    def __init__(self, sink: Sink, return_to_run: Callable[[Attempt], bool]) -> None:
         """``sink`` carries a runner's reports to the node, and has the node's event loop.
 
-        ``withdraw`` takes back an attempt that has not started, so that its workflow run can start the step later.
+        ``return_to_run`` ends an attempt that has not started, so that its workflow run can start the step later. It
+        calls `withdraw` on the runner in which the attempt waits, which may be this one, and says if that succeeded.
         """
         super().__init__(sink)
         self.producers: dict[tuple[str, str], _Producer] = {}
@@ -102,7 +103,8 @@ class Throttle(Runner):
         """Returns the time until the first timer of an attempt's run. The driver sets it."""
         self._changed_runs: set[RunId] = set()
         """The runs whose first timer may have changed since the last poll."""
-        self._return_to_run, self._loop = withdraw, sink.loop
+        self._return_to_run = return_to_run
+        self._loop = sink.loop
         self._in_flight: Callable[[], Iterable[Attempt]] = tuple
         self._period_s = 1.0
         self._stored_bytes, self._stored_in_s = 100_000.0, 0.1  # Assume a slow log at first.
@@ -251,8 +253,8 @@ class Throttle(Runner):
         for key, producer in [*self.producers.items()]:
             # Attempts that were queued for a thread or a process before the activity became a producer have bypassed
             # the throttle. Take them back, once.
-            if not producer.has_overflowed and self._is_full(producer):
-                producer.has_overflowed = True
+            if not producer.has_recalled and self._is_full(producer):
+                producer.has_recalled = True
                 self._recall_from_pools(key)
             is_idle = polled_at > producer.active_at + IDLE_PERIODS * self._period_s
             has_room = not self._is_full(producer)
