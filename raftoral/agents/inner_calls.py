@@ -1,19 +1,18 @@
-"""Tracks the tool calls that are made while another call runs, but whose parts are not nested in that call's part.
+"""Tracks the tool calls that an agent's tool makes itself, so that they are not missed when its result is reused.
 
-Each tool call of an agent is stored as a *part*, a named result that a later attempt of the activity reuses. Suppose
-that the tool ``run_code`` runs a script, which calls the tool ``refund`` through ``ctx.tool_manager``:
+An agent runs in an activity. The result of each tool call is stored under a name, as a *part*, which a later attempt of
+the activity reuses. Suppose that the tool ``run_code`` runs a script, which calls the tool ``refund``. The parts are:
 
     request-1-DIGEST/run_code-DIGEST   the outer call
-    request-1-DIGEST/refund-DIGEST     the *inner* call: beside it, and not inside it
+    request-1-DIGEST/refund-DIGEST     the *inner* call
 
-A later attempt reuses the result of ``run_code``, so it never comes to ``refund``. That would look like a started call
-that the agent has lost. So the outer call stores a list of its inner calls, and its stored result stands for them. The
-calls of a sub-agent in an output function or in a capability's operation are inner calls too. They cannot be given
-nested names, since idempotency keys contain the names.
+A later attempt reuses the result of ``run_code``, so it never comes to ``refund``. It would look as if the agent had
+forgotten a refund that it has made. A reused part does account for all parts whose names are nested in its own. But the
+inner call's name is not, and renaming it would change its idempotency key. So the outer call stores a list of its inner
+calls.
 
-An *entry* of that list is ``[full name of the part, tool, id of the call]``. If the inner call's own stored result was
-reused, numbers follow that say when: the actions of the call, such as ``ctx.enqueue``, must be repeated at that point
-(`raftoral.agents.steering.Recording.position`).
+An *entry* of that list is ``[full name of the part, tool, id of the call, *position]``. This module reads only the
+name. ``position`` has numbers by which `raftoral.agents.steering` orders the calls' side effects when it repeats them.
 """
 
 from __future__ import annotations
@@ -30,11 +29,14 @@ if TYPE_CHECKING:
 
 
 class _Outer(NamedTuple):
-    """A running call: the ``memory`` that identifies its attempt, the name of its part, and its inner calls so far."""
+    """A call that is running."""
 
     memory: object
+    """Its attempt's record of the stored parts. Each attempt has its own, so this serves to tell attempts apart."""
     part: str
+    """The full name of its part."""
     inner: list[list[Any]]
+    """The entries of its inner calls so far."""
 
 
 _running: ContextVar[tuple[_Outer, ...]] = ContextVar("running_calls", default=())
@@ -67,9 +69,8 @@ def report(entry: list[Any]) -> None:
 
 
 def count_as_reached(entries: Iterable[list[Any]]) -> None:
-    """Count the inner calls of a reused result as made by this attempt, so that they do not look lost."""
+    """Count the inner calls of a reused result as made by this attempt, so that they do not look forgotten."""
     for entry in entries:
         part, *_ = entry
-        # `memory` is the attempt's record of the stored parts, and of those that it has come to.
         current().memory.note_used(part)
         report(entry)

@@ -18,7 +18,7 @@ the IR, and whether the statement always exits its block.
     output                         is the type that `return` must have
     pure                           names the function that is being checked, and is empty for a workflow
     give_target                    collects the types of the `give` statements at the current position
-    before_finally                 is true in the body and the handlers of a `try` that has a `finally`
+    in_branch, in_finally          say whether the statement is inside a concurrent branch, or a `finally` block
 """
 
 from __future__ import annotations
@@ -85,8 +85,8 @@ def _report_jump_in_finally(checker: Body, span: Span, word: str) -> None:
 def if_statement(checker: Body, node: ast.If) -> Checked:
     """Return the IR of an `if`.
 
-    It also updates ``checker.narrowed``, the variables and fields that are known not to be none. Each is a key such as
-    "3" or "3.address", which starts with the variable's slot.
+    It also updates ``checker.narrowed``, the variables and fields that are known not to be none. Each is a string key:
+    "3" is the variable in slot 3, and "3.address" is its field.
     """
     # `checker.steps` has the step names in use. Only one arm runs, so each starts from `before` and adds to `after`.
     before, after = checker.steps, dict(checker.steps)
@@ -139,8 +139,9 @@ def match(checker: Body, node: ast.Match) -> Checked:
     # The subject is evaluated once, into a hidden variable.
     slot = checker.scope.allocate_slot(kind)
     before, after = checker.steps, dict(checker.steps)
-    # One row for each earlier case, with the set of values (the *space*) that it matches. A case with a guard may not
-    # match, so it has no row.
+    # `Coverage` works on a table, with a row for each earlier case and a column for each value that is matched. A
+    # `match` has one subject, so each row is a tuple of one item: the set of values (the *space*) that the case
+    # matches. A case with a guard may not match, so it has no row.
     rows: list[Row] = []
     exits = True
     cases: Node = []
@@ -187,15 +188,14 @@ def _bind(
         is_optional_subject = is_whole_pattern and bound != required(kind)
         if is_optional_subject and not _is_none_unmatched(cover, rows, kind):
             bound = required(kind)
-        # `ir` is ["bind", slot]. Variables of patterns have the same role as those of loops: they cannot be assigned
-        # to.
+        # `ir` is ["bind", slot]. The role "loop" makes the variable read-only, like that of a loop.
         ir[1] = checker.declare(name, bound, "loop").slot
 
 
 def _is_none_unmatched(cover: Coverage | None, rows: list[Row], kind: Type) -> bool:
     """Return whether `none` may still be unmatched after ``rows``."""
     try:
-        # A pattern is *useful* if it matches a value that no row matches.
+        # Ask whether a further row for ``case none`` would be *useful*: would match a value that no row matches.
         return cover is None or cover.is_useful(rows, (Constructor("none"),), [kind])
     except TooComplex:
         return True
@@ -248,6 +248,8 @@ def try_statement(checker: Body, node: ast.Try) -> Checked:
     """Return the IR of a `try`."""
     if not node.catches and node.final is None:
         checker.error("RWF0001", "`try` needs a `catch` or a `finally`", node.span)
+    # `before_finally` says that a `finally` block has yet to run. The check of `restart`, a statement that would skip
+    # that block, reads it. It is set for the body and the handlers.
     outer_before_finally = checker.before_finally
     checker.before_finally |= node.final is not None
     body, exits = checker.block(node.block)

@@ -6,7 +6,7 @@ them today's meaning, its state would differ from A's for good. So this module m
 by applying them in 0.1.0 and converting afterwards.
 
 Most commands go to the current handlers; the functions here cover the cases whose behaviour has changed. Each run that
-a command touched is then stored as `state.convert_execution` would store it.
+a command touched is then stored as the conversion would store it.
 
 A run's *owner* is the node that executes it, and appends events with `Settle`. An *arrival* is an event that any other
 command appends, such as a cancellation. A *generation* is one history of a run; a retry starts the next.
@@ -140,6 +140,7 @@ def _settle(context: CommandContext, command: commands.Settle, handlers: Handler
     is converted and has another digest. So the check is made here, and today's handler gets the digest that it expects.
     """
     run = runs.find(context.txn, command.run_id)
+    # Only a live run that a node executes can take an owner's events. Any other command is stale, or empty.
     if run is None or not run.live or not run.owner or not command.events:
         return
     # ``epoch`` grows with each change of owner, and ``base`` is the length of the history that the owner knew.
@@ -193,6 +194,7 @@ def _start(context: CommandContext, command: commands.StartRun, handlers: Handle
     existing, parent = runs.find(context.txn, command.run_id), parent_of(command.parent)
     if existing is None or parent is None or _is_handled_as_today(existing, command):
         handlers[commands.StartRun](context, command)
+    # If the input differs, the command changes nothing: it neither replaces the old child nor joins it.
     elif id_conflicts.has_same_input(context, existing, command):
         id_conflicts.join(context, existing, command, parent)
 
@@ -230,8 +232,9 @@ def _fire(context: CommandContext, command: commands.Fired) -> None:
 def _forget(context: CommandContext, before: int, keep: int, limit: int) -> None:
     """Purge up to ``limit`` runs that ended before the time ``before`` or are not among the ``keep`` newest."""
     txn = context.txn
-    # A run that another group's message has started is kept while a duplicate of that message could start it again. Add
-    # those for which that danger has passed to the *expiry index*, which orders ended runs by when they expire.
+    # The runs to purge come from the *expiry index*, which orders ended runs by when they expire. A child that another
+    # group has started is left out of it while the start message may arrive again: if the child were purged, that
+    # duplicate would start it anew. So first add the children whose messages can no longer arrive.
     send_queue.release_runs(context)
     # By how many the ended runs exceed ``keep``.
     surplus = (
@@ -259,7 +262,8 @@ def _forget(context: CommandContext, before: int, keep: int, limit: int) -> None
         search.clear(txn, run)
         runs.remove(txn, run)
         keyspace.clear(txn, keyspace.run_prefix(run_id))
-        # The conversion's mark that the run has yet to get its retention.
+        # `state.encode_run` stores this key for each run that it converts. Member A has never converted this run, which
+        # it had purged before, so the key must go here too.
         txn.delete(keyspace.MIGRATED + run_id.encode())
 
 
@@ -335,4 +339,6 @@ def _has_grown_too_long(old: runs.Run, events: Sequence[bytes]) -> bool:
 def _events(reader: Reader, run_id: RunId) -> list[bytes]:
     """Return a history without `HistoryFull`, which 0.1.0 did not have. It can only be the last event."""
     stored = runs.history(reader, run_id)
+    # The conversion flags some events, so that the run is replayed as in 0.1.0. Today's handlers write them without
+    # those flags, so `mark_as_legacy` sets them.
     return [legacy.mark_as_legacy(e) for e in stored if not history.is_kind(e, history.HistoryFull)]

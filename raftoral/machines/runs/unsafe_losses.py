@@ -1,19 +1,19 @@
 """Records the losses of an owner after which a step must wait for an operator, and not simply be repeated.
 
-A *loss* is the crash or takeover of the node that executes a run. An attempt in flight has left no event, and is
-normally repeated under the same idempotency key. That is unsafe in two cases:
+A *loss* is the crash or takeover of the node (the *member*) that executes a run. The member that goes on with the run
+is its *successor*. An attempt in flight has left no event, so the successor normally repeats it under the same
+idempotency key. In two cases it *holds* the step instead, which makes it wait for an operator:
 
 - An *edit*. A node crashes during a charge, and is restarted on a release that has renamed that step. The new code
   would charge again under another key. So each member publishes a digest of the code of each workflow, and a loss is
   recorded if the successor's digest differs.
-- An *unwitnessed* loss. All nodes are stopped in turn, and the last has no majority left to commit that it is stopping.
-  When the others start again, it looks as if it had crashed. But it may have stopped cleanly, with the charge's result
-  in its data folder, and a list of the runs that had attempts. So its return is *awaited* for five minutes. If it comes
-  back and names those runs, the loss no longer concerns any other run.
+- An *unwitnessed* loss. All nodes are stopped in turn. The last one finishes a charge, but has no majority left to
+  commit the result, or the fact that it is stopping. The others start again, and take it for crashed. They would repeat
+  a finished charge, whose result is on the stopped node's disk. So its return is *awaited* for five minutes. If it
+  comes back and names the runs that had attempts, the loss no longer concerns any other run.
 
 Times are stored as *log time*, the timestamp of a log entry. `raftoral.machines.runs.owners` calls the functions that
-write. `raftoral.owner.losses` looks a step's losses up with `of_run`, and *holds* the step: makes it wait for an
-operator. A *successor* is a member that takes the lost one's runs over.
+write, and `raftoral.owner.losses` reads with `of_run`.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from raftoral.machines.records.runs import Run
 
 KEPT: Final = 256
-"""How many losses are kept. One takeover moves up to a thousand runs."""
+"""How many of the newest losses are kept. They share one stored value, whose size this bounds."""
 
 AWAITED_MS: Final = 300_000
 """How long a step waits for a stopped member to come back and say whether it had an attempt, before it is held."""
@@ -55,7 +55,8 @@ class _Loss(NamedTuple):
     last_stamp: int = 0
     """The lost process has applied no log entry with a timestamp after this one; 0 if that is unknown.
 
-    So that process cannot have started an attempt that became due well after this time.
+    A node starts a retry only once it has applied the log to within a second of the retry's due time. So if this is
+    10:00:00, the process cannot have started a retry that was due at 10:00:05, and that step need not be held.
     """
 
 
@@ -134,7 +135,8 @@ def note_takeover(
     """Record a takeover if it is unwitnessed, or if one of the ``successors`` has other code."""
     digests = {node: _read(txn, keyspace.code_key(node)) for node in successors}
     edits = _edits(txn, lost, digests)
-    # A member that was shutting down in order (``was_stopping``) may also return and name the runs that had attempts.
+    # With ``was_stopping``, the member had announced a stop, but was taken over before it had handed over its runs.
+    # Like an unwitnessed one, it may return with a list of its attempts. That matters if a successor has other code.
     _add(txn, _Loss(at, lost, is_unwitnessed, edits, is_awaited=is_unwitnessed or was_stopping))
 
 

@@ -7,8 +7,7 @@ carries the events themselves. `raftoral.runtime.control.retry.retry_and_fork` h
 A history can be larger than a log entry. `split` then sends its start ahead in `StageFork` commands, which the group
 stores under a digest. The final `Adopt` names that digest, and takes the staged events.
 
-A fork has no parent. A run can have several histories in turn, as when it continues as new, and numbers them by
-*generation*. A fork's generation is one above its source's.
+A run can have several histories in turn, as when it is retried, and numbers them by *generation*.
 
 Except for `split`, this code runs on every replica, when it applies the command.
 """
@@ -107,7 +106,7 @@ def check_size(events: list[bytes], *, is_staged: bool) -> None:
     A fork that ``is_staged`` may be as large as any history. Any other must fit into one log entry.
     """
     if is_staged:
-        # `capacity` multiplies the limit for a run that a retry has given more room. A fork gets the plain limit.
+        # `capacity` is a factor on the limit. A fork gets the plain limit, even if its source was given more room.
         limit = history.bytes_max(capacity=1, is_large=_is_large(events))
         size = sum(map(history.counted_size, events))
     else:
@@ -154,7 +153,7 @@ def fork(context: CommandContext, command: commands.Adopt) -> Result:
     _check_no_remains(context, command, input_hash)
     run = _new_record(context, command, started, events, input_hash, started_at=context.now)
 
-    # The first event describes the run, so it must describe the fork instead of the source.
+    # The first event describes the run, so it must describe the fork, which has no parent, instead of the source.
     events[0] = started._replace(
         version=run.version,
         meaning_hash=run.meaning_hash,
@@ -248,7 +247,7 @@ def _new_record(
     started_at: Millis,
 ) -> runs.Run:
     """Return the record of a fork that copies ``events``, the first of which is ``started``."""
-    # The fork's history succeeds the source's, so it continues that numbering.
+    # As in a retry, the new history is made from an earlier one, and gets the next number.
     generation = command.generation + 1
     return transitions.next_record(
         Transition.FORK,

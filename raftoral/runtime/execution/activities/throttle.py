@@ -74,8 +74,7 @@ class _Producer:
     load: float = 0
     """The bytes of its pending results and reservations."""
     has_recalled: bool = False
-    """Whether it has reached its limit once. At that point its attempts that waited for threads or processes were
-    withdrawn, so that they wait here."""
+    """Whether `Throttle._recall_from_pools` has run for it. That happens once, when a poll first finds it full."""
     results: list[LargeResult] = field(default_factory=list)
     reserved_until: dict[Attempt, float] = field(default_factory=dict)
     """The attempts that have a reservation, each with the time at which that expires."""
@@ -85,6 +84,7 @@ class _Producer:
 
 def producer_of(attempt: Attempt) -> tuple[str, str]:
     """Return the names of an attempt's workflow and activity."""
+    # `pulse` is the state that an attempt shares with the node that executes its run.
     return attempt.context.pulse.workflow, attempt.effect.call.activity
 
 
@@ -100,12 +100,14 @@ class Throttle(Runner):
         super().__init__(sink)
         self.producers: dict[tuple[str, str], _Producer] = {}
         self.remaining_s: Callable[[Attempt], float] = lambda _attempt: inf
-        """Returns the time until the first timer of an attempt's run. The driver sets it."""
+        """Returns the time until the first timer of an attempt's run. The code that executes the runs replaces this
+        default, under which there is no timer."""
         self._changed_runs: set[RunId] = set()
         """The runs whose first timer may have changed since the last poll."""
         self._return_to_run = return_to_run
         self._loop = sink.loop
         self._in_flight: Callable[[], Iterable[Attempt]] = tuple
+        """Returns the node's attempts: none, until `configure` replaces it."""
         self._period_s = 1.0
         self._stored_bytes, self._stored_in_s = 100_000.0, 0.1  # Assume a slow log at first.
         """Decaying sums of the bytes that the log has stored, and of the time that it took. Their ratio is its
@@ -163,7 +165,7 @@ class Throttle(Runner):
         return "write of earlier results"
 
     def withdraw(self, attempt: Attempt) -> bool:
-        """Drop an attempt that waits here, and return whether it did wait."""
+        """Drop an attempt that waits here, and return whether it did wait. The caller tells the attempt's run."""
         producer = self.producers.get(producer_of(attempt))
         if producer is None or producer.waiting.pop(attempt, None) is None:
             return False
@@ -272,13 +274,14 @@ class Throttle(Runner):
 
     def _end_wait(self, producer: _Producer, attempt: Attempt) -> None:
         """Start an attempt, or return it to its run if this node may no longer start it, as when it is leaving."""
-        # If it cannot be withdrawn either, start it, or it would wait forever.
+        # Returning it removes it from `waiting`, through `withdraw`. If that fails, start it after all, or it would
+        # wait forever.
         if attempt.may_start() or not self._return_to_run(attempt):
             attempt.runner, prepared = producer.waiting.pop(attempt)
             self._start(producer, attempt, prepared)
 
     def _recall_from_pools(self, key: tuple[str, str]) -> None:
-        """Withdraw the attempts that already wait for a thread or a process, so that they come here instead."""
+        """Return a producer's attempts that wait for a thread or a process to their runs, to be throttled."""
         for attempt in self._in_flight():
             is_pooled = isinstance(attempt.runner, ThreadRunner | ProcessRunner)
             if is_pooled and producer_of(attempt) == key and not attempt.is_withdrawn:
