@@ -112,7 +112,7 @@ def rivals_of(
 
     Reading a branch's code takes time, and is needless if no earlier message can exist. ``has_earlier`` says whether
     the run has one unread, and ``has_sources`` whether one may be on its way from an outbox or a topic.
-    The busy branches of the ``ending`` contests have lost, so they do not count.
+    The busy branches of the ``ending`` races have lost, so they do not count.
     """
     path = own.path
     open_now, ahead = set[Inlet](), later_rivals(replay, path)
@@ -158,16 +158,20 @@ def deciding_messages(replay: Replay, path: str) -> Messages:
     return NO_MESSAGES.union(*map(_deciding, rival_branches(replay, path, _may_win)))
 
 
-def contests_won_by(replay: Replay, path: str) -> Iterator[Join]:
-    """Yield the contests that surely end if the wait at ``path`` succeeds, innermost first."""
+def races_won_by(replay: Replay, path: str) -> Iterator[Join]:
+    """Yield the races that surely end if the wait at ``path`` ends, innermost first."""
     for waiting in replay.branches_at(path):
         branch = waiting
-        while (join := branch.join) is not None and not branch.cancelling:
-            needs_one = join.plan.mode == RACE or join.plan.enough == join.done + 1
-            if not (needs_one and lookahead.is_last(branch.generator)):
+        while (join := branch.join) is not None and join.plan.mode == RACE:
+            if not surely_ends(branch):
                 break
             yield join
             branch = join.parent
+
+
+def surely_ends(branch: Branch) -> bool:
+    """Return whether a branch that has not lost yet ends as soon as its present wait does."""
+    return not branch.cancelling and lookahead.is_last(branch.generator)
 
 
 def fellows(replay: Replay, wait: CallbackWait) -> tuple[Join | None, int]:

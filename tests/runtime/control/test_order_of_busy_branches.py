@@ -325,10 +325,6 @@ def limited_reminder():
 THIRD = {
     "timer": (lambda: Sleep("5s"), "withdrawn"),
     "timeout": (lambda: ReceiveSignal("other").timeout("5s"), "withdrawn"),
-    "timer of an inner race": (
-        lambda: Race(None, Sleep("5s"), ReceiveSignal("other")),
-        "withdrawn",
-    ),
     "step": (lambda: Compute("ship", work, 5).best_effort(), "withdrawn"),
     "step after a sleep": (sleep_then_ship, "withdrawn"),
     "sleeps that renew a lease": (poll, "signed"),
@@ -378,19 +374,51 @@ async def test_the_deadline_of_an_inner_race_lets_no_message_pass_an_outer_rival
         assert (await node.reaches("r", "completed", 30)).result == "busy"
 
 
+def give_up():
+    yield from Sleep("5s")
+    raise WorkflowFailed("GaveUp")
+
+
+def review():
+    return Race(None, limited_reminder(), ReceiveSignal("withdraw"))
+
+
+# Each with whether the withdrawal stays unread.
+CONTESTS = {
+    "deadline around a race": (lambda: Race(None, review(), Sleep("5s")), False),
+    "later message beside it": (
+        lambda: Race(None, review(), ReceiveSignal("other"), Sleep("5s")),
+        False,
+    ),
+    "failure that is not enough": (
+        lambda: Parallel(None, limited_reminder(), ReceiveSignal("withdraw"), give_up()).enough(1),
+        True,
+    ),
+    "message with more to do": (
+        lambda: Race(
+            None, limited_reminder(), ship_after_withdrawal(), ReceiveSignal("other"), Sleep("5s")
+        ),
+        True,
+    ),
+}
+
+
 @durable
-def first_of_three():
-    branches = limited_reminder(), ReceiveSignal("withdraw", str), Sleep("5s")
-    return (yield from Parallel("first", *branches).enough(1)).values()
+def contest(name: str):
+    yield from CONTESTS[name][0]()
 
 
+@pytest.mark.parametrize("name", CONTESTS)
 @virtual
-async def test_a_timer_that_is_enough_does_not_pass_a_message_that_waits():
-    async with virtual_node(Registry.of(first_of_three, work)) as node:
-        await started(node, first_of_three)
-        await node.signal("r", "sign")
-        await node.signal("r", "withdraw", "withdrawn")
-        assert (await node.reaches("r", "completed", 30)).result == ["withdrawn"]
+async def test_only_the_oldest_waiting_message_wins_and_only_at_the_end(name):
+    async with virtual_node(Registry.of(contest, work)) as node:
+        await started(node, contest, name)
+        for signal in ("sign", "withdraw", "other"):
+            await node.signal("r", signal)
+        await node.reaches("r", "completed", 30)
+        unread = str((await node.show("r")).unread)
+        assert "other" in unread
+        assert ("withdraw" in unread) == CONTESTS[name][1]
 
 
 @durable
