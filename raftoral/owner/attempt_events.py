@@ -152,11 +152,7 @@ def _failed_attempt(
     is_result_refused = False
     # `BadResult` means that a result could not be stored, although the activity may have done its work.
     if name == "BadResult":
-        # If it has a source line, it was raised inside the activity, so the activity did not return.
-        has_returned = not getattr(error, "where", "")
-        # A transactional activity rolls such a result back.
-        is_rolled_back = not outcome_unknown(failure)
-        is_result_refused = wait.rules.marks_done and has_returned and not is_rolled_back
+        is_result_refused = _has_done_its_work(wait, error, failure)
         failure = mark_outcome(failure, done=is_result_refused)
 
     # A retry is futile if a result was refused: it would do the work again, and be refused again. The exception is a
@@ -166,6 +162,16 @@ def _failed_attempt(
     return holds.FailedAttempt(
         failure, kind, outcome, parts_used, delay, is_futile, has_stopped, has_read_key
     )
+
+
+def _has_done_its_work(wait: ComputeWait, error: BaseException, failure: Failure) -> bool:
+    """Return whether a `BadResult` shows that the activity has run to its end, and that its work remains."""
+    # An error with a source line was raised inside the activity, so the activity did not return.
+    has_returned = not getattr(error, "where", "")
+    # An activity that commits its result to the application's database rolls its work back with such a result.
+    is_rolled_back = not outcome_unknown(failure)
+    # Runs that an older release has started never count such an attempt as done.
+    return wait.rules.marks_done and has_returned and not is_rolled_back
 
 
 def may_omit(wait: ComputeWait, event: AttemptFailed) -> bool:

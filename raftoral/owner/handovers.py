@@ -77,7 +77,8 @@ class Handovers(Attempts):
         # A settlement includes all events that the code has yielded, and a new one might lack the field. So results are
         # committed only if every yielded event has already been proposed. Otherwise the run is handed over without
         # them.
-        if replay.yielded == self._in_flight.yielded:
+        has_proposed_all = replay.yielded == self._in_flight.yielded
+        if has_proposed_all:
             if self._unsent and (settle := self._build_settlement(replay)):
                 return Ready(settle, self._in_flight.round)
             is_stopping = any(wait.cancelling or wait.due for wait in self._attempts.values())
@@ -113,7 +114,10 @@ class Handovers(Attempts):
             # A step that its queue has admitted, or has yet to admit, runs before the handover. The exception is one
             # that is not admitted and also needs room on a worker or in a crowded pool (a *slot permit*). That may take
             # long, and it can wait at the next owner just as well.
-            if is_admitted or not (isinstance(wait, ComputeWait) and self._needs_slot_permit(wait)):
+            may_wait_elsewhere = (
+                not is_admitted and isinstance(wait, ComputeWait) and self._needs_slot_permit(wait)
+            )
+            if not may_wait_elsewhere:
                 return ready
         self.leaving = True
         # The first unrunnable step gives the reason. `unplaced` is that step's wait, from which the node may choose a

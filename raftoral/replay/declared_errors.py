@@ -115,17 +115,13 @@ def _field(error: _DeclaredFailure, name: str) -> Any:
     """Return a stored attribute as the exception had it, or raise `AttributeError` if its objects cannot be rebuilt."""
     annotations = (annotations_of(kind) for kind in _original_classes(error))
     kind = next((each[name] for each in annotations if name in each), Any)
+    # `details` has each field as plain data, which cannot restore an object. So a field with objects is also stored
+    # `packed`, with its classes. The bytes are empty if that value was not stored.
     packed = stored_attributes(error).get(name)
     problem = "only its plain data is stored. Raise the error's own class, and annotate the classes in its value"
     if packed is None:
-        # The exception had plain data here, or the failure was made from a name and details, as by an operator.
-        value: Any = error.details[name]
-        with suppress(InvalidInput):  # Nothing has made the activity obey the annotation.
-            value = result_as(EXACT_VALUES.encode(value), kind)
-        # The data may be that of an object, whose validators have now run for the second time. An enum has none.
-        with suppress(InvalidInput):
-            if isinstance(value, Enum) or not holds_objects(EXACT_VALUES.encode(value)):
-                return value
+        if (value := _from_plain_data(error.details[name], kind)) is not _MISSING:
+            return value
     elif packed:
         stored = unpack(packed)
         problem = "its annotation does not declare the class of its value. Correct that annotation"
@@ -138,6 +134,21 @@ def _field(error: _DeclaredFailure, name: str) -> Any:
         f"`{name}` of this {error.name} cannot be restored, since {problem}. `error.details[{name!r}]` has that "
         "value as plain data"
     )
+
+
+def _from_plain_data(value: Any, kind: Any) -> Any:
+    """Return a field's plain data as its annotation ``kind`` describes it, or `_MISSING` if that would build objects.
+
+    The exception had plain data here, or the failure was made from a name and details, as by an operator. An object is
+    refused because its validators would have run on the data for the second time. An enum has none, and is allowed.
+    """
+    # Nothing has made the activity obey the annotation, so a value that does not fit it stays as it is.
+    with suppress(InvalidInput):
+        value = result_as(EXACT_VALUES.encode(value), kind)
+    with suppress(InvalidInput):
+        if isinstance(value, Enum) or not holds_objects(EXACT_VALUES.encode(value)):
+            return value
+    return _MISSING
 
 
 def _member(error: _DeclaredFailure, name: str) -> Any:

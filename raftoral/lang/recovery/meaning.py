@@ -32,6 +32,10 @@ if TYPE_CHECKING:
 
 # The codes of errors about undefined names.
 _UNKNOWN: Final = ("RWF0201", "RWF0203")
+_MALFORMED_STRING: Final = "RWF0007"
+_ALREADY_DECLARED: Final = "RWF0121"
+_TYPE_MISMATCH: Final = "RWF0210"
+_ALWAYS_FAILS: Final = "RWF0508"
 # The most unused declarations to try as the misspelled counterpart of an undefined name.
 RENAMED_MAX: Final = 6
 STEPS_MAX: Final = 3
@@ -50,7 +54,9 @@ def improve_diagnostics(
     """
     pending = [diagnostic for diagnostic in diagnostics if diagnostic.severity == "error"]
     # Of two errors at one place, the first is reported. "Already declared" (RWF0121) says less, so it comes last.
-    pending.sort(key=lambda diagnostic: (diagnostic.span.start, diagnostic.code == "RWF0121"))
+    pending.sort(
+        key=lambda diagnostic: (diagnostic.span.start, diagnostic.code == _ALREADY_DECLARED)
+    )
     yield from (diagnostic for diagnostic in diagnostics if diagnostic.severity != "error")
     known = {_key(source, diagnostic) for diagnostic in diagnostics if _is_blocking(diagnostic)}
     tester, masked = _FixTester(source, known, symbols, diagnostics_of), mask_strings(source.text)
@@ -60,18 +66,12 @@ def improve_diagnostics(
         # In "${HOME}", the braces interpolate, although the author probably meant a shell's variable.
         if diagnostic.code in _UNKNOWN and source.text.endswith("${", 0, diagnostic.span.start):
             best = replace(best, help=(*best.help, "for a literal `${...}`, write `$\\{...\\}`"))
-        # Errors about the same undefined name are merged, since one declaration fixes them all. `self` is the
-        # exception: each use of it needs its own fix.
-        is_undeclared = source.text[diagnostic.span.start : diagnostic.span.end] != "self"
-        # The other errors with the same cause. They are dropped, and up to three are shown as labels.
-        same = []
-        for other in pending:
-            is_at_same_place = other.span == diagnostic.span and other.code != diagnostic.code
-            is_same_name = (
-                is_undeclared and other.code in _UNKNOWN and other.message == diagnostic.message
-            )
-            if _key(source, other) in resolved or is_at_same_place or is_same_name:
-                same.append(other)
+        # The other errors with the same cause are dropped, and up to three are shown as labels.
+        same = [
+            other
+            for other in pending
+            if _key(source, other) in resolved or _is_duplicate(source, diagnostic, other)
+        ]
         pending = [other for other in pending if other not in same]
         more = (
             Label(other.span, "and here")
@@ -81,9 +81,18 @@ def improve_diagnostics(
         yield replace(best, labels=(*best.labels, *more))
 
 
+def _is_duplicate(source: Source, diagnostic: Diagnostic, other: Diagnostic) -> bool:
+    """Return whether ``other`` is another kind of error at the same place, or is about the same undefined name."""
+    is_at_same_place = other.span == diagnostic.span and other.code != diagnostic.code
+    is_same_name = other.code in _UNKNOWN and other.message == diagnostic.message
+    # One declaration fixes all uses of a name. `self` is the exception: each use of it needs its own fix.
+    is_self = source.text[diagnostic.span.start : diagnostic.span.end] == "self"
+    return is_at_same_place or (is_same_name and not is_self)
+
+
 def _is_blocking(diagnostic: Diagnostic) -> bool:
     """Return whether a diagnostic disqualifies a fix that causes it: an error, or the warning "this always fails"."""
-    return diagnostic.severity == "error" or diagnostic.code == "RWF0508"
+    return diagnostic.severity == "error" or diagnostic.code == _ALWAYS_FAILS
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,22 +122,26 @@ class _FixTester:
         for improved, fix in _candidate_fixes(self.source, masked, diagnostic, self.symbols):
             if (after := self._errors_after(fix)) is None or _key(self.source, diagnostic) in after:
                 continue
-            if not after.keys() <= self.known:
-                # The fix causes new errors. Keep it for chaining, unless its diagnostic does not offer it to the user:
-                # some renames from `_declaration_fixes` are tested only to find the cause.
-                if fix in improved.fixes:
+            new_errors, gone = after.keys() - self.known, self.known - after.keys()
+            if new_errors:
+                # Do not chain a candidate that is tested only to find the cause, and is not offered to the user.
+                is_offered = fix in improved.fixes
+                if is_offered:
                     partial.append((improved, fix))
-            elif len(self.known - after.keys()) > len(resolved):
-                best, resolved = improved, self.known - after.keys()
+            elif len(gone) > len(resolved):
+                best, resolved = improved, gone
                 # For an unknown name, keep looking: a fix of its declaration may resolve more uses.
                 if not after or diagnostic.code not in _UNKNOWN:
                     break
-        # If no single fix has worked, try to chain several, and then to convert the value's type.
-        for improved, fix in () if resolved else partial[:2]:
+        if resolved:
+            return best, resolved
+        # No single fix has worked. Try to chain several.
+        for improved, fix in partial[:2]:
             if (whole := self._complete_fix(diagnostic, fix, STEPS_MAX - 1)) is not None:
                 remaining = self._errors_after(whole) or {}
                 return replace(improved, fixes=(whole,)), self.known - remaining.keys()
-        for fix in () if resolved else _conversions(self.source, diagnostic):
+        # Last, try to convert the value's type. That must remove an error, and add none.
+        for fix in _conversions(self.source, diagnostic):
             if (after := self._errors_after(fix)) is not None and after.keys() < self.known:
                 return replace(best, fixes=(fix,)), self.known - after.keys()
         return best, resolved
@@ -184,8 +197,7 @@ def _conversions(source: Source, diagnostic: Diagnostic) -> Iterator[Fix]:
     span = _with_parentheses(mask_strings(source.text), diagnostic.span)
     value = source.text[slice(*span)]
     is_balanced = value.count("(") == value.count(")")  # Otherwise it cannot be wrapped in a call.
-    # RWF0210 is a type mismatch.
-    if diagnostic.code != "RWF0210" or types is None or not is_balanced:
+    if diagnostic.code != _TYPE_MISMATCH or types is None or not is_balanced:
         return
     wanted, actual = types
     is_parseable = wanted.startswith(("timestamp", "duration", "money", "decimal"))
@@ -259,7 +271,9 @@ def _is_outermost(masked: str, span: Span, at: int) -> bool:
     before, after = (
         _top_level(part) for part in (masked[span.start : at], masked[at + 1 : span.end])
     )
-    return not re.search(r"[(\[]|\w *[-+]", before) and not re.search(r"[-+*/%]", after)
+    # It is not the last in `f(a / b)` or `c + a / b`, nor if another operator follows, as in `a / b * c`.
+    is_inside_or_added = re.search(r"[(\[]|\w *[-+]", before)
+    return not is_inside_or_added and not re.search(r"[-+*/%]", after)
 
 
 def _with_parentheses(masked: str, span: Span) -> Span:
@@ -335,7 +349,7 @@ def _habit_fixes(
         # The error is inside a string. An interpolation such as "{a.b}" is code, so unmask it for the patterns. RWF0007
         # says that the string itself is malformed, and it then stays masked.
         start, end = source.text.rfind("{", 0, at), source.text.find("}", at) + 1
-        if 0 <= start < end and diagnostic.code != "RWF0007":
+        if 0 <= start < end and diagnostic.code != _MALFORMED_STRING:
             masked = masked[:start] + source.text[start:end] + masked[end:]
     patterns = [*MEANING, *_literals(diagnostic, symbols)]
     for start, end, message, new, _, safe in find_habits(patterns, source.text, masked, at):
@@ -358,15 +372,15 @@ def _declaration_fixes(
         for each in symbols
         if _is_unused(each) and each.name[0].isupper() == name[:1].isupper()
     ]
-    # The first key is -1 for a similarity above 0.7, and otherwise 0, so similar names come first. Workflows and
-    # queries come later, since it is normal that nothing uses them. Then nearer declarations come first.
-    unused.sort(
-        key=lambda each: (
-            -round(similarity(name, each.name) - 0.2),
-            each.kind in ("workflow", "query"),
-            abs(each.span.start - diagnostic.span.start),
-        )
-    )
+
+    def unlikelihood(symbol: Symbol) -> tuple[int, bool, int]:
+        # This is 1 for a similarity above 0.7, and otherwise 0.
+        is_similar = round(similarity(name, symbol.name) - 0.2)
+        is_normally_unused = symbol.kind in ("workflow", "query")
+        distance = abs(symbol.span.start - diagnostic.span.start)
+        return -is_similar, is_normally_unused, distance
+
+    unused.sort(key=unlikelihood)
     for symbol in unused[:RENAMED_MAX]:
         # For a workflow, first try to change the use, and only then the declaration.
         if symbol.kind == "workflow":

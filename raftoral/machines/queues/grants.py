@@ -57,6 +57,13 @@ GRANTS_PER_CALL: Final = 2
 REINDEXED_MAX: Final = 200
 """The most lanes of a queue that one log entry updates in the ready index."""
 
+_CALL_AT: Final = 9
+"""Where a call's id begins in its ``order``: after the priority (1 byte) and the time (8)."""
+
+_NUMBER_BYTES: Final = 8
+_SUFFIX_BYTES: Final = len(b"/") + _NUMBER_BYTES
+"""A call's id is the name of its session, and then this suffix: a slash, and the call's number in that session."""
+
 _RANK_BYTES: Final = 16
 """What `_ready_key` inserts after the priority."""
 
@@ -99,8 +106,7 @@ def admit(context: CommandContext, queue: Queue, order: bytes, lane: bytes) -> N
     """Grant a permit to the call that waits at ``order`` in a lane."""
     limits = queue.limits
     assert limits is not None, "a queue without limits grants nothing"
-    # ``order`` is priority (1 byte), time (8) and the call: session name, "/" and number (8).
-    call = order[9:]
+    call = order[_CALL_AT:]
     has_rate = limits.rate < NO_LIMIT or limits.has_key_rate
     # Only a rate needs the report of the start, and the call's ticket says whether its node sends one.
     waiting = context.txn.get(WAITING + call) if has_rate else None
@@ -126,7 +132,7 @@ def admit(context: CommandContext, queue: Queue, order: bytes, lane: bytes) -> N
     context.txn.delete(WAITING + call)
     ticket = Ticket(queue.name, lane, order, awaits_start, reserves_key=reserves_key)
     context.txn.put(GRANTED + call, ticket.encode())
-    session_name, number = call[:-9].decode(), keyspace.number_of(call[-8:])
+    session_name, number = call[:-_SUFFIX_BYTES].decode(), keyspace.number_of(call[-_NUMBER_BYTES:])
     _notify_holder(context, session_name, number, awaits_start)
 
 
@@ -184,10 +190,8 @@ def _first_ready(reader: Reader, queue: Queue) -> tuple[bytes, bytes] | None:
     """Like `_next_call`, but ignore the concurrency and the rate of the whole queue."""
     if queue.reindex_from:
         return None
-    prefix, is_fair = (
-        queues.section_prefix(b"r", queue.name),
-        queue.limits is not None and queue.limits.fair,
-    )
+    prefix = queues.section_prefix(b"r", queue.name)
+    is_fair = queue.limits is not None and queue.limits.fair
     for key, lane in reader.scan(prefix):
         ready = key[len(prefix) :]
         # Remove what `_ready_key` has inserted after the priority.
@@ -204,35 +208,35 @@ def update_lane(context: CommandContext, queue: Queue, lane: bytes, delta: int) 
     data = context.txn.get(key)
     # A lane's record has the number of its permits, its current entry in the ready index (``head``), and in a fair
     # queue the number of its last grant. ``first`` becomes the new entry, or empty for none.
-    granted, head, *last_grant = (0, b"") if data is None else unpack_record(data)
+    granted, old_entry, *last_grant = (0, b"") if data is None else unpack_record(data)
     granted += delta
     per_key = NO_LIMIT if queue.limits is None or lane == NO_KEY else queue.limits.per_key
-    first = b""
+    new_entry = b""
     if granted < per_key:
         prefix = queues.section_prefix(b"w", queue.name) + lane
-        first = next((each[len(prefix) :] for each, _ in context.txn.scan(prefix)), b"")
+        new_entry = next((each[len(prefix) :] for each, _ in context.txn.scan(prefix)), b"")
     # A lane also stays out of the ready index while the rate of its key is used up, or its key is delayed.
     is_blocked = False
     if queue.limits is not None and queue.limits.has_key_rate:
         is_blocked = key_rates.review(
-            context.txn, queue.name, lane, queue.limits, context.log_time, has_call=bool(first)
+            context.txn, queue.name, lane, queue.limits, context.log_time, has_call=bool(new_entry)
         )
-        first = b"" if is_blocked else first
+        new_entry = b"" if is_blocked else new_entry
     if queue.limits is None or not queue.limits.fair:
         last_grant = []
     else:
         # A lane that is new or was just served goes to the end of the round.
         if delta > 0 or not last_grant:
             last_grant = [queue.grants]
-        first = first and _ready_key(queue.limits, first, granted, last_grant[0])
-    if first != head:
-        if head:
-            context.txn.delete(queues.section_prefix(b"r", queue.name) + head)
-        if first:
-            context.txn.put(queues.section_prefix(b"r", queue.name) + first, lane)
+        new_entry = new_entry and _ready_key(queue.limits, new_entry, granted, last_grant[0])
+    if new_entry != old_entry:
+        if old_entry:
+            context.txn.delete(queues.section_prefix(b"r", queue.name) + old_entry)
+        if new_entry:
+            context.txn.put(queues.section_prefix(b"r", queue.name) + new_entry, lane)
     # An unused lane has no record. One whose calls wait for their rate keeps it, so that `reindex` finds it.
-    if granted or first or is_blocked:
-        context.txn.put(key, pack_record([granted, first, *last_grant]))
+    if granted or new_entry or is_blocked:
+        context.txn.put(key, pack_record([granted, new_entry, *last_grant]))
     else:
         context.txn.delete(key)
 
@@ -277,5 +281,4 @@ def next_session(reader: Reader, queue: Queue) -> str:
     if first is None:
         return ""
     order, _lane = first
-    # ``order`` is the priority and the time (9 bytes), the session's name, and a slash and the call's number (9).
-    return order[9:-9].decode()
+    return order[_CALL_AT:-_SUFFIX_BYTES].decode()

@@ -163,9 +163,10 @@ def record(
     """
     first_dropped = min(cut.dropped, default=len(events))
     recorder = _Recorder(txn, run, events, times, cut)
-    early = {at for at in cut.kept if at > first_dropped and recorder.can_repeat(events[at])}
+    late_results = {at for at in cut.kept if at > first_dropped and recorder.can_repeat(events[at])}
     cut = cut._replace(
-        kept=[at for at in cut.kept if at not in early], dropped=sorted({*cut.dropped, *early})
+        kept=[at for at in cut.kept if at not in late_results],
+        dropped=sorted({*cut.dropped, *late_results}),
     )
     if cut.dropped:
         _Recorder(txn, run, events, times, cut).record()
@@ -249,13 +250,8 @@ class _Recorder:
 
     def record(self) -> None:
         """Store a record for each dropped wait, and delete the records of the waits that must end afresh."""
-        # A callback that stays open may have lost one of the dropped races, and must not win it now.
-        for at in self._cut.kept if self._group_ends else ():
-            if (
-                isinstance(event := self._events[at], CallbackOpened)
-                and event.path not in self._ended_callbacks
-            ):
-                self._record_callback(event.path, ended_at=None)
+        if self._group_ends:
+            self._record_open_callbacks()
         # A wait's start comes before its end. So the start stores a record without a rank, and an end replaces that.
         for at in self._cut.dropped:
             match event := self._events[at]:
@@ -289,6 +285,13 @@ class _Recorder:
         self._record_detached_compensations()
         for path in self._carriers:
             self._link_carriers(path)
+
+    def _record_open_callbacks(self) -> None:
+        """Record the callbacks that the cut leaves open. Each may have lost a dropped race, and must not win it now."""
+        for at in self._cut.kept:
+            event = self._events[at]
+            if isinstance(event, CallbackOpened) and event.path not in self._ended_callbacks:
+                self._record_callback(event.path, ended_at=None)
 
     def _record_detached_compensations(self) -> None:
         """Give a failing compensation the rank of the moment at which its group closed without waiting for it.
@@ -416,31 +419,36 @@ class _Recorder:
             CALLBACK, token=opening.token, opened=self._rank(opened_at), carriers=carriers
         )
         if end is None or ended_at is None:
-            # The callback has no result in this history. If it has the token that an earlier retry recorded, that
-            # record stays, with any result in it.
-            earlier = find(self._txn, self._run, path, CALLBACK)
-            if earlier is not None and _is_same_token(earlier.token, opening.token):
-                callback = earlier._replace(opened=callback.opened)
-            # The callback was opened only because the run was ending, and no lasting carrier has handed out its token.
-            # So there is nothing to keep.
-            elif not (lasting or opened_at in self._ordinary):
-                return
-            # Refuse new results for now in two cases. The callback was opened before a dropped race ended, so it may
-            # have lost that race, and a result would let it win. Or it has a result from an earlier retry, and
-            # `note_activity` has yet to decide whether that stays.
-            may_have_lost = bool(self._group_ends) and opened_at < self._group_ends[-1]
-            is_result_undecided = bool(callback.event and callback.carriers)
-            if may_have_lost or is_result_undecided:
-                callback = callback._replace(is_withheld=True)
-        else:
-            # A courier can respond before the step that sent it the token has ended. The result then ranks after the
-            # first such step.
-            first_carrier_at = lasting[0] if lasting else 0
-            callback = callback._replace(
-                rank=self._rank(max(ended_at, first_carrier_at), after=True),
-                event=encode(end, floats=True),
-                is_withheld=bool(carriers),
-            )
+            self._record_without_result(path, callback, opened_at, has_carrier=bool(lasting))
+            return
+        # A courier can respond before the step that sent it the token has ended. The result then ranks after the first
+        # such step.
+        first_carrier_at = lasting[0] if lasting else 0
+        rank = self._rank(max(ended_at, first_carrier_at), after=True)
+        result = encode(end, floats=True)
+        # While `note_activity` has yet to decide whether this result stays, the callback refuses new ones.
+        self._put(path, callback._replace(rank=rank, event=result, is_withheld=bool(carriers)))
+
+    def _record_without_result(
+        self, path: str, callback: Outcome, opened_at: int, *, has_carrier: bool
+    ) -> None:
+        """Store the record of a callback that has no result in this history.
+
+        It ``has_carrier`` if a step that is not executed again may have handed out its token.
+        """
+        earlier = find(self._txn, self._run, path, CALLBACK)
+        # An earlier retry has recorded this very callback. That record stays, with any result in it.
+        if earlier is not None and _is_same_token(earlier.token, callback.token):
+            callback = earlier._replace(opened=callback.opened)
+        # The callback was opened only because the run was ending, and has no such carrier. There is nothing to keep.
+        elif not (has_carrier or opened_at in self._ordinary):
+            return
+        # It was opened before a dropped race ended, so it may have lost that race. A new result would let it win.
+        may_have_lost = bool(self._group_ends) and opened_at < self._group_ends[-1]
+        # It has a result from an earlier retry, and `note_activity` has yet to decide whether that stays.
+        is_result_undecided = bool(callback.event and callback.carriers)
+        if may_have_lost or is_result_undecided:
+            callback = callback._replace(is_withheld=True)
         self._put(path, callback)
 
     def _link_carriers(self, path: str) -> None:
