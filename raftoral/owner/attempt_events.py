@@ -10,6 +10,7 @@ step is retried, fails, or is *held* for an operator's *verdict*.
     attempt, lost   the number of its current attempt, and how many attempts the retry policy ignores
     outcome         whether its earlier attempts may have done the work
     cancelling      whether its branch is cancelled, for example because it has lost a race (`is_rival`)
+    rules           the behaviour of the release that started the run
     effect.options  what the code declares: `once` is ``at_most_once``, and `undo` the compensation
 
 A *part* is a result that an activity records with `remember` before it ends. A *saga* undoes its finished steps by
@@ -103,8 +104,8 @@ def attempt_event(
     if did_its_work and is_compensation(wait):
         # Only storing its result has failed, and nothing reads that of a compensation.
         return ActivityEnded(wait.path, wait.call, True, None, wait.attempt, wait.cleanup)
-    # With `outcome_of`, a saga is repeating a step in doubt to learn whether it must compensate it. That is known now,
-    # so the repetition ends, unless the compensation needs the result too.
+    # Suppose that a failing saga repeats a `charge` that is in doubt, with `outcome_of` set, to learn whether it must
+    # refund. That is known now, so the repetition ends, unless the refund needs the result too.
     options = wait.effect.options
     if did_its_work and options.outcome_of is not None and not options.needs_result:
         return failed_event(wait, failure, attempt.outcome)
@@ -121,12 +122,12 @@ def _failed_attempt(
     """
     options = wait.effect.options
     # A failure is ``[name, message, details]``. The attempt passes facts to its owner as *marks* in the details, which
-    # are split off here. `HAS_READ_KEY` says that it has read its idempotency key. `wait.rules` is the behaviour of the
-    # release that started the run.
+    # are split off here. `HAS_READ_KEY` says that it has read its idempotency key.
     failure = to_stored_failure(error, explained=wait.rules.explains_failures)
     name, has_read_key = failure_name(failure), HAS_READ_KEY in failure_details(failure)
     failure = without_detail(failure, HAS_READ_KEY)
     outcome = observed or outcome_of_raising(wait, name, classes)
+    # The activity was never called, or has seen its cancellation and given up by itself.
     has_stopped = outcome in (AttemptOutcome.NOT_STARTED, AttemptOutcome.PARTIAL)
 
     # `LOST` is the kind of error after which the work may be done, as when no response came.

@@ -106,14 +106,15 @@ class Handovers(Attempts):
 
     def _hand_over_unrunnable(self, ready: Ready) -> Ready:
         """Add a handover to the actions ``ready`` once the run is idle, since one of its steps cannot run here."""
-        if self.held or not self.idle():  # With `held`, this node is giving up all its runs anyway.
+        # `held` is set while this node is leaving or stopping, when it gives up all its runs anyway.
+        if self.held or not self.idle():
             return ready
         # Steps that wait in a queue do not count for `idle`, so look at each.
         for path, is_admitted in self._permits.items():
             wait = self.replay.waits.get(path) if self.replay else None
             # A step that its queue has admitted, or has yet to admit, runs before the handover. The exception is one
-            # that is not admitted and also needs room on a worker or in a crowded pool (a *slot permit*). That may take
-            # long, and it can wait at the next owner just as well.
+            # that is not admitted and also needs room on a worker or in a crowded pool. That may take long, and it can
+            # wait at the next owner just as well.
             may_wait_elsewhere = (
                 not is_admitted and isinstance(wait, ComputeWait) and self._needs_slot_permit(wait)
             )

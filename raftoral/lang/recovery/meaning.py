@@ -10,6 +10,8 @@ the source with spaces in place of its comments, and ``_`` in place of each char
 
 `improve_diagnostics` goes through the errors. For each, `_candidate_fixes` proposes fixes, and `_FixTester` tests them.
 The other functions each propose one kind of fix: a rename, a conversion, a rewritten literal, or a new step.
+
+``source.place(offset)`` is (line, column), and `apply_fixes` returns (new text, number of fixes applied).
 """
 
 from __future__ import annotations
@@ -53,7 +55,7 @@ def improve_diagnostics(
     ``diagnostics_of`` checks a candidate text. It returns None if the text does not parse or the budget is used up.
     """
     pending = [diagnostic for diagnostic in diagnostics if diagnostic.severity == "error"]
-    # Of two errors at one place, the first is reported. "Already declared" (RWF0121) says less, so it comes last.
+    # Of two errors at one place, the first is reported. "Already declared" says less, so it comes last.
     pending.sort(
         key=lambda diagnostic: (diagnostic.span.start, diagnostic.code == _ALREADY_DECLARED)
     )
@@ -346,8 +348,7 @@ def _habit_fixes(
     """Yield the candidates for the habits of other languages at a diagnostic."""
     at = diagnostic.span.start
     if masked[at : at + 1] == "_":
-        # The error is inside a string. An interpolation such as "{a.b}" is code, so unmask it for the patterns. RWF0007
-        # says that the string itself is malformed, and it then stays masked.
+        # The error is inside a string. An interpolation such as "{a.b}" is code, so unmask it for the patterns.
         start, end = source.text.rfind("{", 0, at), source.text.find("}", at) + 1
         if 0 <= start < end and diagnostic.code != _MALFORMED_STRING:
             masked = masked[:start] + source.text[start:end] + masked[end:]

@@ -8,7 +8,8 @@ its limits, in the order in which they are served. A grant then touches the same
 `grant` takes the first call of the ready index, and `admit` gives it the permit. After each change, `update_lane`
 corrects the index. `raftoral.machines.queues.queues` has the records, and their sections in the store: ``w`` for the
 waiting calls, ``l`` for the lanes and ``r`` for the ready index. A call's record is its `Ticket`, and it belongs to the
-*session* of a node's process or of a queued run.
+*session* of a node's process or of a queued run. Its ``order`` is the bytes by which it is sorted in its lane: its
+priority, its time, and its id.
 
 Invariants:
 
@@ -112,6 +113,7 @@ def admit(context: CommandContext, queue: Queue, order: bytes, lane: bytes) -> N
     waiting = context.txn.get(WAITING + call) if has_rate else None
     awaits_start = waiting is not None and Ticket(*unpack_record(waiting)).awaits_start
     context.txn.delete(queues.section_prefix(b"w", queue.name) + lane + order)
+    # ``starting`` counts the calls whose start is not reported yet. ``grants`` numbers the grants of a fair queue.
     queue = queue._replace(
         granted=queue.granted + 1,
         waiting=queue.waiting - 1,
@@ -141,6 +143,7 @@ def force_permit(context: CommandContext, command: commands.ForcePermit) -> Resu
 
     The permit counts like any other, so the queue grants the next one that much later.
     """
+    # A queued run has a session of its own, with one call.
     data = context.txn.get(WAITING + queues.call_key(command.session, number=1))
     ticket = None if data is None else Ticket(*unpack_record(data))
     # The run no longer waits, or its queue was never declared.
@@ -157,6 +160,7 @@ def force_permit(context: CommandContext, command: commands.ForcePermit) -> Resu
 def count_start(context: CommandContext, queue: Queue) -> Queue:
     """Record for a queue's rate that a call has started by now; return the updated queue."""
     if queue.limits is not None and queue.limits.rate < NO_LIMIT:
+        # At 100 a minute, the times of the last 100 starts are kept in a ring. This start replaces the oldest.
         key = queues.start_time_key(queue, queue.begun % queue.limits.rate)
         context.txn.put(key, keyspace.u64(context.log_time))
     return queue._replace(begun=queue.begun + 1)
@@ -188,6 +192,7 @@ def _next_call(reader: Reader, queue: Queue, now: Millis) -> tuple[bytes, bytes]
 
 def _first_ready(reader: Reader, queue: Queue) -> tuple[bytes, bytes] | None:
     """Like `_next_call`, but ignore the concurrency and the rate of the whole queue."""
+    # The ready index is being rebuilt for new limits, so its order cannot be trusted yet.
     if queue.reindex_from:
         return None
     prefix = queues.section_prefix(b"r", queue.name)
@@ -206,10 +211,11 @@ def update_lane(context: CommandContext, queue: Queue, lane: bytes, delta: int) 
     """
     key = queues.section_prefix(b"l", queue.name) + lane
     data = context.txn.get(key)
-    # A lane's record has the number of its permits, its current entry in the ready index (``head``), and in a fair
-    # queue the number of its last grant. ``first`` becomes the new entry, or empty for none.
+    # A lane's record has the number of its permits, its entry in the ready index (empty for none), and in a fair queue
+    # the number of its last grant.
     granted, old_entry, *last_grant = (0, b"") if data is None else unpack_record(data)
     granted += delta
+    # The calls without a key share the lane `NO_KEY`, to which the limit for one key does not apply.
     per_key = NO_LIMIT if queue.limits is None or lane == NO_KEY else queue.limits.per_key
     new_entry = b""
     if granted < per_key:
