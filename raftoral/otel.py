@@ -216,6 +216,40 @@ def _innermost_group(path: str, groups: Iterable[str]) -> str:
     return max(around, key=len, default="")
 
 
+def _branch_key(path: str, group: str) -> str:
+    """Return a key that the steps of one branch share; empty outside any group.
+
+    For example, ``both[0]/pay`` and ``both[0]/ship`` have one key, and ``both[1]/pay`` has another.
+    """
+    if not group:
+        return ""
+    branch, _, _ = path[len(group) + 1 :].partition("/")
+    return group + branch
+
+
+def _last_round(start: int, events: list[tuple[int, Any]]) -> tuple[int, list[tuple[int, Any]]]:
+    """Return a step's start time and events, counted from the last time that it was reopened.
+
+    A retry of the run reopens a failed compensation, whose attempts then count from 1 again. The spans of the two
+    rounds would have the same ids, so only the last round gets any.
+    """
+    ends = [n for n, (_, each) in enumerate(events[:-1]) if isinstance(each, h.ActivityEnded)]
+    if not ends:
+        return start, events
+    ended_at, _ = events[ends[-1]]
+    return ended_at, events[ends[-1] + 1 :]
+
+
+def _unrecorded_failure(attempt: int) -> list[Any]:
+    """Return the failure to show for an attempt that has left no event.
+
+    A history records each failure up to attempt number `FAILURES_MAX`, so such an attempt was interrupted. The failure
+    of a later one may just have been left out.
+    """
+    kind = "Interrupted" if attempt <= h.FAILURES_MAX else "NotRecorded"
+    return [kind, "the history does not record how this attempt ended", {}]
+
+
 class _Spans:
     """Builds the spans of one history. They contain names, times and errors, but no values."""
 
@@ -341,14 +375,15 @@ class _Spans:
         A step starts at the previous event of its branch, or else when its group was opened.
         """
         steps: dict[str, _Step] = {}
-        # The time of the latest event of each branch, where "" is the run's top level; and the groups that are open.
-        latest_at, opened_at = {"": self._events[0][0]}, dict[str, int]()
+        run_start, _ = self._events[0]
+        # The time of the latest event of each branch, where "" is the run's top level.
+        latest_at = {"": run_start}
+        # The groups that are open, and since when.
+        opened_at: dict[str, int] = {}
         for at, event in self._events:
             if path := getattr(event, "path", ""):
                 group = _innermost_group(path, opened_at)
-                # A key that the steps of one branch share: "both0]" for both `both[0]/pay` and `both[0]/ship`, and ""
-                # outside any group.
-                branch = group and group + path[len(group) + 1 :].partition("/")[0]
+                branch = _branch_key(path, group)
                 # Some events with a path, such as log lines, get no span. They still move their branch's time on.
                 if not isinstance(event, h.WithoutSpan):
                     start = latest_at.get(branch) or opened_at[group]
@@ -363,15 +398,8 @@ class _Spans:
     def _attempts(
         self, path: str, start: int, events: list[tuple[int, Any]]
     ) -> Iterator[ReadableSpan]:
-        """Yield a span for each attempt of a step, including attempts that left no event.
-
-        A retry of the run reopens a failed compensation, whose attempts then count from 1 again. Their spans would have
-        the same ids as the old ones, so only the events after the step's last earlier end are used.
-        """
-        ends = [n for n, (_, each) in enumerate(events[:-1]) if isinstance(each, h.ActivityEnded)]
-        if ends:
-            start, _ = events[ends[-1]]
-            events = events[ends[-1] + 1 :]
+        """Yield a span for each attempt of a step, including attempts that left no event."""
+        start, events = _last_round(start, events)
         _, last = events[-1]
         last_number = 0
         step, before = self._attempted_step(path)
@@ -393,12 +421,9 @@ class _Spans:
                 # After an operator's decision, the next attempt starts then.
                 start = at if isinstance(event, h.StepResolved) else start
                 continue
-            # Suppose that the events go from attempt 2 to attempt 5. Attempts 3 and 4 then get spans too. A history
-            # records each failure up to number `FAILURES_MAX`, so a gap below that means an interrupted attempt. Above
-            # it, the failure may just have been left out.
+            # If the events go from attempt 2 to attempt 5, attempts 3 and 4 get spans too.
             for lost in range(last_number + 1, min(number, ATTEMPTS_MAX)):
-                kind = "Interrupted" if lost <= h.FAILURES_MAX else "NotRecorded"
-                unknown = [kind, "the history does not record how this attempt ended", {}]
+                unknown = _unrecorded_failure(lost)
                 yield self._span(name, step, before + lost, self._id(path), start, at, unknown)
             # Two events may carry the same attempt number. That attempt gets one span.
             if number != last_number:

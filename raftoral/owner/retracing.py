@@ -101,7 +101,7 @@ class Retracing:
         """The path of the wait with the lowest rank."""
         self._asks: dict[str, _Rank] = {}
         """The asks of refinement 3, by path. They are kept out of ``_ranks``, where they would defer every wait."""
-        self._asking: dict[str, dict[int, tuple[int, ...]]] = {}
+        self._ask_leaders: dict[str, dict[int, tuple[int, ...]]] = {}
         """The lowest ranks of ``_asks`` in each contest; see `_leaders_of`."""
         self._leaders: dict[str, dict[int, tuple[int, ...]]] = {}
         """The lowest ranks of ``_ranks`` in each contest; see `_leaders_of`."""
@@ -122,7 +122,7 @@ class Retracing:
             self._first = min(self._ranks, key=lambda path: self._ranks[path].order)
             if self._refresh(core, reader, replay, self._first):
                 break
-        self._leaders, self._asking = _leaders_of(self._ranks), _leaders_of(self._asks)
+        self._leaders, self._ask_leaders = _leaders_of(self._ranks), _leaders_of(self._asks)
         ranks = (*self._ranks.values(), *self._asks.values())
         self._requested = {path for each in ranks if each.is_attempted for path in each.carries}
         self.deferred = {path: None for path in self.deferred if path in replay.waits}
@@ -173,7 +173,7 @@ class Retracing:
         # No branch waits for this callback, so its end cannot change the code's path.
         if rank is None and isinstance(wait, CallbackWait) and wait.abandoned:
             return False
-        if self._asking and core.replay and self._follows_ask(core.replay, wait, rank):
+        if self._ask_leaders and core.replay and self._follows_ask(core.replay, wait, rank):
             return True
         if not self._ranks or wait.path == self._first:
             return False
@@ -189,11 +189,19 @@ class Retracing:
 
     def _follows_ask(self, replay: Replay, wait: Wait, rank: _Rank | None) -> bool:
         """Return whether a rival branch repeats an ask with a lower rank, and the wait is not its time limit."""
-        return any(
+        has_earlier_rival = any(
             rival != index and (rank is None or order < rank.order)
             for group, index in replay.contests(wait.path)
-            for rival, order in self._asking.get(group, {}).items()
-        ) and not (rank is None and isinstance(wait, TimerWait) and any(replay.time_limits([wait])))
+            for rival, order in self._ask_leaders.get(group, {}).items()
+        )
+        if not has_earlier_rival:
+            return False
+        # Suppose that the ask had beaten a one-hour timer, which therefore has no rank. This time the response may
+        # never come, so that timer must be able to fire.
+        is_time_limit = (
+            rank is None and isinstance(wait, TimerWait) and any(replay.time_limits([wait]))
+        )
+        return not is_time_limit
 
     def decide(self, core: OwnerState, reader: Reader, wait: Wait) -> decisions.Decision | None:
         """Return the next action for a wait, or None to treat it as in a run that was never retried.
@@ -339,5 +347,7 @@ def _is_same_timer(
         return (due if wait.due is None else wait.due) <= now
     if wait.due is not None:
         return wait.due == timer.due
+    # Python code can be edited under a run, so its replay has the current hash. Other code has the run's stored hash.
     code = (core.replay and core.replay.code_hash) or core.run.meaning_hash
-    return timer.code != code or abs(due - now - timer.span) <= SPAN_TOLERANCE_MS
+    is_edited = timer.code != code
+    return is_edited or abs(due - now - timer.span) <= SPAN_TOLERANCE_MS

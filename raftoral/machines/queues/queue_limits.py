@@ -91,34 +91,45 @@ def set_limits(context: CommandContext, command: commands.PutQueue) -> Result:
         # The limits come from code, and not from an operator.
         if command.declared:
             queue = queue._replace(declared=limits)
-        is_index_stale = grants.index_settings(queue.limits) != grants.index_settings(limits)
-        queue = queue._replace(limits=limits, grants=queue.grants if limits.fair else 0)
-        queue = _rebuild_start_times(context, queue)
-        queues.store(context, queue)
-        if is_index_stale:
-            grants.reindex(context, queue, first=NO_KEY)
-        grants.grant(context, [name], GRANTS_MAX)
+        _install(context, queue, limits)
         return ok_result("set")
 
     arguments: list[int | str] = [*stated.stored(), *command.named]
     # An operator's request takes effect only once, even if a duplicate arrives after a later edit.
-    return apply_once(context, queues.section_prefix(b"g", name), command, arguments, change)
+    results_key = queues.section_prefix(b"g", name)
+    return apply_once(context, results_key, command, arguments, change)
+
+
+def _install(context: CommandContext, queue: Queue, limits: Limits) -> None:
+    """Store a queue with new limits, rebuild what depends on them, and let the calls start that they allow."""
+    is_index_stale = grants.index_settings(queue.limits) != grants.index_settings(limits)
+    # `Queue.grants` counts the permits of a *fair* queue, in which the calls' keys take turns. Others keep no count.
+    queue = queue._replace(limits=limits, grants=queue.grants if limits.fair else 0)
+    queue = _rebuild_start_times(context, queue)
+    queues.store(context, queue)
+    if is_index_stale:
+        # `NO_KEY` sorts before all keys, so the whole index is rebuilt.
+        grants.reindex(context, queue, first=NO_KEY)
+    grants.grant(context, [queue.name], GRANTS_MAX)
 
 
 def _takes_effect(
     context: CommandContext, command: commands.PutQueue, queue: Queue, new: Limits
 ) -> bool:
-    """Record a declaration or an operator's edit, and return whether it changes the queue."""
+    """Record a declaration or an operator's edit, and return whether it changes the queue.
+
+    A declaration's ``source`` says who makes it, such as a workflow. The queue's record has the last source, the limits
+    that were declared so far (``known``), and whether an operator's edit is in force instead (``is_overridden``).
+    """
     txn, key = context.txn, b"q/d/" + queue.name.encode()
-    # The record has the limits that code has declared so far (``known``), the ``source`` of the last declaration, such
-    # as a workflow, and whether an operator's edit is in force instead (``is_overridden``).
     record = declarations.find(txn, key)
+    is_edit = not command.declared
     # An operator's edit always takes effect. A declaration that names no source does unless it repeats the last one.
-    if not (command.declared and command.source):
-        if command.declared and queue.declared == new:
+    if is_edit or not command.source:
+        if not is_edit and queue.declared == new:
             return False
         if record is not None:
-            declarations.store(txn, key, record._replace(is_overridden=not command.declared))
+            declarations.store(txn, key, record._replace(is_overridden=is_edit))
         return True
     # A new queue has no record, nor has one that an older release has declared. Build one from its limits.
     known = [] if queue.declared is None else [str(queue.declared)]
@@ -131,7 +142,8 @@ def _takes_effect(
         return False
     # An operator's edit stays in force while the code only repeats limits that it has declared before.
     is_in_force = declarations.accept(txn, key, record, command.source, str(new))
-    return is_in_force and (queue.limits, queue.declared) != (new, new)
+    is_stored_already = queue.limits == new and queue.declared == new
+    return is_in_force and not is_stored_already
 
 
 def _rebuild_start_times(context: CommandContext, queue: Queue) -> Queue:

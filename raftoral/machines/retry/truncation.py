@@ -294,26 +294,34 @@ def cut_before_causes(events: Sequence[Event], find_blame: FindBlame, options: O
 
     Raises `UsageError` if the code failed the run long after a compensation, so that a retry would change nothing.
     """
-    end = len(events) - 1
     origin, blame = _start_of_end(events, find_blame, options)
-    # Start with the cut at `origin`, and with the clean-up steps that belong to the run's end.
-    cut_at, cleanup = origin, steps.final_cleanup(events, origin)
-    # The position at which each callback was opened.
-    opened = {
+    cut_at, repeated, handled = _move_back(events, origin, blame)
+    cleanup = _cleanup_to_repeat(events, origin, cut_at, repeated, blame)
+    cut = cut_at_position(events, cut_at, repeated | cleanup)
+    return cut._replace(
+        causes=blame.causes, handled=handled - cleanup, cleanup=cleanup, origin=origin
+    )
+
+
+def _move_back(
+    events: Sequence[Event], origin: int, blame: Blame
+) -> tuple[int, set[str], set[str]]:
+    """Move a cut back from ``origin``, until it keeps no compensated step and no callback that must be opened again.
+
+    Return its position, and the paths of the failures after it in two sets: the steps that are attempted again, and
+    those that stay failed because the code has handled them.
+    """
+    opened_at = {
         each.path: position
         for position, each in enumerate(events)
         if isinstance(each, CallbackOpened)
     }
-    # A courier may complete a callback while the step that sent it the token is still running. The result then precedes
-    # that step in the history, and a cut before the step would keep it. This maps each such callback to the steps that
-    # may have sent its token.
     early_results = carriers.early_results(events) if _keeps_outcomes(events[0]) else {}
-    # The dropped failures, by path: those that are attempted again, and those that stay because the code handled them.
     repeated: set[str] = set()
     handled: set[str] = set()
-    # Scan backwards over the dropped events. Dropping a compensation or a failed callback moves the cut further
-    # back, which drops more events, so repeat until the cut stays in place.
-    position, previous_cut = end, -1
+    # Each move drops more events, which may call for another move. So repeat until the cut stays in place.
+    cut_at, previous_cut = origin, -1
+    position = len(events) - 1
     while previous_cut != cut_at:
         previous_cut = cut_at = move_before_compensated(events, cut_at)
         while position > cut_at:
@@ -325,32 +333,44 @@ def cut_before_causes(events: Sequence[Event], find_blame: FindBlame, options: O
             else:
                 repeated.add(event.path)
                 # A failed callback has used up its token or its deadline, so it must be opened again.
-                cut_at = min(cut_at, opened.get(event.path, cut_at))
-        if early_results:
-            undone_now = compensated_steps(events[cut_at:])
-            # If those steps are all compensated, the result responds to a request that was taken back. So the cut goes
-            # before the callback's opening.
-            stale = [
-                opened[path]
-                for path, senders in early_results.items()
-                if undone_now.issuperset(senders)
-            ]
-            cut_at = min([cut_at, *stale])
-    # Clean-up runs again only if the cut drops it.
-    cleanup &= steps.cleanup_steps(events[cut_at:])
+                cut_at = min(cut_at, opened_at.get(event.path, cut_at))
+        for path in _stale_callbacks(events, cut_at, early_results):
+            cut_at = min(cut_at, opened_at[path])
+    return cut_at, repeated, handled
+
+
+def _stale_callbacks(
+    events: Sequence[Event], cut_at: int, early_results: dict[str, list[str]]
+) -> list[str]:
+    """Return the callbacks whose results respond to a request that is taken back after the cut.
+
+    The step `book_courier` sends out a callback's token, and the courier responds while that step is still running. So
+    the result precedes the step's end in the history. If the booking is then compensated, a cut before that end would
+    keep the response to a booking that no longer exists.
+
+    ``early_results`` maps each callback with such an early result to the steps that may have sent its token.
+    """
+    if not early_results:
+        return []
+    undone = compensated_steps(events[cut_at:])
+    return [path for path, senders in early_results.items() if undone.issuperset(senders)]
+
+
+def _cleanup_to_repeat(
+    events: Sequence[Event], origin: int, cut_at: int, repeated: set[str], blame: Blame
+) -> set[str]:
+    """Return the clean-up steps that a retry executes again, under new idempotency keys."""
+    # The clean-up that ran because the run was ending, as far as the cut drops it.
+    cleanup = steps.final_cleanup(events, origin) & steps.cleanup_steps(events[cut_at:])
     # A step that is attempted again may take a lock again, so the clean-up that followed it must run again too.
     cleanup |= steps.cleanup_after_repeated(events, cut_at, repeated)
+    # Suppose that the work has succeeded, and only the release of a lock has failed. Unless the cut drops a successful
+    # compensation, that release is an ordinary failed step, whose next attempt must keep its idempotency key.
     failed = {getattr(events[position], "path", "") for position in blame.causes}
     has_only_cleanup_failed = failed <= steps.cleanup_steps(events)
-    # Suppose that the work has succeeded, and only the release of a lock has failed. Unless the cut drops a successful
-    # compensation, that release is an ordinary failed step. Its next attempt must keep its idempotency key, whereas the
-    # steps in `cleanup` get new ones.
     if has_only_cleanup_failed and not any(compensation_results(events[cut_at:]).values()):
         cleanup -= failed
-    cut = cut_at_position(events, cut_at, repeated | cleanup)
-    return cut._replace(
-        causes=blame.causes, handled=handled - cleanup, cleanup=cleanup, origin=origin
-    )
+    return cleanup
 
 
 def _keeps_outcomes(first: Event) -> bool:
@@ -419,10 +439,9 @@ def move_before_compensated(events: Sequence[Event], cut_at: int) -> int:
     for position in range(len(events) - 1, -1, -1):
         if position < cut_at:
             break
-        # This yields one item if the event at `position` ends a compensation, and otherwise none.
-        for path, ok in compensation_results(events[position : position + 1]).items():
-            if ok:
-                cut_at = min(cut_at, first_ends.get(path, cut_at))
+        # If this event is the end of a compensation, go back to the step that it has undone.
+        for path in compensated_steps([events[position]]):
+            cut_at = min(cut_at, first_ends.get(path, cut_at))
     return cut_at
 
 

@@ -152,7 +152,7 @@ def survey(
             if found.live:
                 break
             yield (found := found.with_member(descendant))
-    for _, message in send_queue.messages(reader) if send_queue.count(reader) else ():
+    for message in _pending_messages(reader):
         if _is_about(message, run_id):
             is_deleting = isinstance(message, Say) and isinstance(
                 commands.decode(message.command), commands.DeleteDescendants
@@ -160,6 +160,13 @@ def survey(
             found = found._replace(is_quiescent=False, is_deleting=found.is_deleting or is_deleting)
         yield found
     yield found
+
+
+def _pending_messages(reader: Reader) -> Iterator[send_queue.Message]:
+    """Yield the messages in the group's send queue. An empty queue is not scanned."""
+    if send_queue.count(reader):
+        for _number, message in send_queue.messages(reader):
+            yield message
 
 
 def _is_about(message: send_queue.Message, run_id: RunId) -> bool:
@@ -179,7 +186,7 @@ def ancestors(reader: Reader, run_ids: Sequence[str]) -> Iterator[str]:
         prefix = _descendants_prefix(run_id)
         yield "" if next(reader.scan(prefix), None) is None else run_id
     wanted = {*run_ids}
-    for _, message in send_queue.messages(reader) if send_queue.count(reader) else ():
+    for message in _pending_messages(reader):
         receiver = message.run_id if isinstance(message, Begin) else message.to
         run_id, is_descendant, _ = receiver.partition("/")
         yield run_id if is_descendant and run_id in wanted else ""
@@ -269,18 +276,30 @@ def delete(context: CommandContext, command: commands.Delete) -> Result:
         # The earlier removal has used up this entry. The proposer sends the command again.
         if budget <= 0:
             return ok_result(*results.Deleted(UNFINISHED, 0))
-        until = retention.age(context) + RECEIPT_MS
-        if run is not None:
-            retention.delete_now(context, run, budget)
-            # Keep the receipt at least for as long as the run's id would have stayed reserved.
-            until = max(until, run.ended_age + run.id_retention)
-        # A child's id has its parent's generation, the 0 in "order-7/0/pay". So an expired order-7 may leave a counter,
-        # from which a later order-7 numbers its generations. With the descendants deleted, no ids can collide.
-        generation_counters.drop(txn, run_id)
-        notes.put(txn, receipt, command.runs, until)
-        _post_descendant_deletions(context, run_id, command)
+        _delete_family(context, run_id, run, command, budget, receipt)
     state = UNFINISHED if retention.is_being_removed(txn, run_id) else DONE
     return ok_result(*results.Deleted(state, command.runs if earlier is None else earlier.number))
+
+
+def _delete_family(
+    context: CommandContext,
+    run_id: RunId,
+    run: Run | None,
+    command: commands.Delete,
+    budget: int,
+    receipt: bytes,
+) -> None:
+    """Carry out a `Delete` that has passed its checks. ``run`` is None if the top-level run is gone already."""
+    keep_receipt_until = retention.age(context) + RECEIPT_MS
+    if run is not None:
+        retention.delete_now(context, run, budget)
+        id_reserved_until = run.ended_age + run.id_retention
+        keep_receipt_until = max(keep_receipt_until, id_reserved_until)
+    # A child's id has its parent's generation, the 0 in "order-7/0/pay". So an expired order-7 may leave a counter,
+    # from which a later order-7 numbers its generations. With the descendants deleted, no ids can collide.
+    generation_counters.drop(context.txn, run_id)
+    notes.put(context.txn, receipt, command.runs, keep_receipt_until)
+    _post_descendant_deletions(context, run_id, command)
 
 
 def _post_descendant_deletions(
@@ -313,9 +332,9 @@ def delete_descendants(context: CommandContext, command: commands.DeleteDescenda
             break
         after = run.id
         # A descendant that was started or retried after the survey must stay.
-        is_due = _is_as_surveyed(run, command.index)
+        may_delete = _is_as_surveyed(run, command.index)
         # A run that is skipped costs one unit too, so that the entry's work stays bounded.
-        budget -= retention.delete_now(context, run, budget) if is_due else 1
+        budget -= retention.delete_now(context, run, budget) if may_delete else 1
     if budget <= 0 and last_seen:
         send_queue.post(context, Say(last_seen, replace(command, after=after).encode()))
         return ok_result(UNFINISHED)

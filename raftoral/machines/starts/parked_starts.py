@@ -108,32 +108,40 @@ def correct(context: CommandContext, command: commands.CorrectStart) -> Result:
     if not is_newer or replace(old_call, asked=new_call.asked) != new_call:
         return ok_result("dropped")
     run = old._replace(parent=command.parent)
-    first, *others = runs.history(context.txn, old.id)
-    # The child still waits. Put the new name and input into its first event, and into its stored request.
+    events = runs.history(context.txn, old.id)
     if old.live:
-        given, started = unpack_value(command.input), history.decode(first)
-        run = _with_encryption(context, run, given)
-        assert isinstance(started, history.RunStarted), "every history starts with RunStarted"
-        first = history.encode(started._replace(name=command.name, input=given), floats=True)
-        request = replace(
-            start_requests.get(context.txn, old.id),
-            name=command.name,
-            version=Version(command.version),
-            input=command.input,
-            parent=command.parent,
-        )
-        run = run._replace(name=command.name, input_hash=id_conflicts.input_hash(request))
-        # Store the corrected request. The run stays parked until the leader finds a version that accepts it.
-        run = start_requests.park(context.txn, run, request)
-        times = runs.event_times(context.txn, old.id)
-        run = runs.put_history(context.txn, run, [first, *others], times)
-        context.events.append(RunCreated(run, first))
+        run = _with_new_call(context, run, command, events)
     # The child was cancelled or terminated, and has reported its end for the old request. The parent waits for the new
     # request and ignores that report, so send it again.
-    elif isinstance(end := history.decode(others[-1]), history.RunEnded):
+    elif isinstance(end := history.decode(events[-1]), history.RunEnded):
         run = children.report_end(context, run, end)
     runs.put(context.txn, run, old)
     return ok_result("corrected")
+
+
+def _with_new_call(
+    context: CommandContext, run: Run, command: commands.CorrectStart, events: list[bytes]
+) -> Run:
+    """Put the corrected name and input into the first event of a child that still waits, and into its request."""
+    first, *others = events
+    given, started = unpack_value(command.input), history.decode(first)
+    run = _with_encryption(context, run, given)
+    assert isinstance(started, history.RunStarted), "every history starts with RunStarted"
+    first = history.encode(started._replace(name=command.name, input=given), floats=True)
+    request = replace(
+        start_requests.get(context.txn, run.id),
+        name=command.name,
+        version=Version(command.version),
+        input=command.input,
+        parent=command.parent,
+    )
+    run = run._replace(name=command.name, input_hash=id_conflicts.input_hash(request))
+    # Store the corrected request. The run stays parked until the leader finds a version that accepts it.
+    run = start_requests.park(context.txn, run, request)
+    times = runs.event_times(context.txn, run.id)
+    run = runs.put_history(context.txn, run, [first, *others], times)
+    context.events.append(RunCreated(run, first))
+    return run
 
 
 def _with_encryption(context: CommandContext, run: Run, given: Value) -> Run:
@@ -193,8 +201,10 @@ def start(context: CommandContext, command: commands.StartParked) -> Result:
     # The parent's call named a queue that limits how many runs start. The child enters that queue only now, and is
     # paused until its turn comes.
     if request.queue:
-        place = request.queue, request.key, request.priority
-        run = starting.enqueue(context, run, *place, ordered=True)
+        # With `ordered`, runs that enter in the same millisecond keep their order.
+        run = starting.enqueue(
+            context, run, request.queue, request.key, request.priority, ordered=True
+        )
         events.append(history.encode(history.Paused(queued_runs.reason_of(run))))
     # The first event names the version and has the validated input, so the history is written afresh.
     runs.clear_history(context.txn, old)

@@ -85,8 +85,6 @@ def send(context: CommandContext, command: _Message) -> Result:
     start, txn = _decode_start(command), context.txn
     # Refuse the message if the id belongs to another Raft group.
     check_slot(txn, command.run_id)
-    # `context.supports(feature)` is false for a log entry from before the cluster had that feature. Such an entry must
-    # have the effect that it had then, or replicas would differ. The later calls of it have the same purpose.
     is_hub = topic_ids.is_hub(start.run_id, start.name) and context.supports("topics")
     run = runs.find(txn, command.run_id)
     # An `unstarted` record only notes a start that was refused, so it counts as absent. With `reuses_id`, the id may be
@@ -116,6 +114,32 @@ def send(context: CommandContext, command: _Message) -> Result:
             note_progress(txn, run)
         else:
             outcome, run = "restarted", _restart_ended(context, run, start, command, is_hub=is_hub)
+    run = _store_next_start(context, run, start, command, marked_at, is_hub=is_hub)
+    # With `bounded`, a full mailbox refuses the message. Only a live run can empty its mailbox, so the message that has
+    # just started or restarted the run is exempt.
+    bounded = outcome == "delivered"
+    if is_hub:
+        topic_delivery.receive(context, run, command, is_repeated=start.restored)
+    elif isinstance(command, commands.AddSubscriber):
+        raise UsageError(f"run {run.id} belongs to no topic")
+    elif isinstance(command, commands.SignalWithStart):
+        signal_mail.deliver_with_start(context, run, command, bounded=bounded)
+    else:
+        update_mail.deliver_update_with_start(context, run, command, bounded=bounded)
+    return ok_result(*results.SentWithStart(outcome, marked_at))
+
+
+def _store_next_start(
+    context: CommandContext,
+    run: Run,
+    start: commands.StartRun,
+    command: _Message,
+    marked_at: Index,
+    *,
+    is_hub: bool,
+) -> Run:
+    """Store the message's start for the run's next restart, and return the run, which is then ``restartable``."""
+    txn = context.txn
     run_input = unpack_value(start.input)
     # The stored start is the input of the run's next generation, so it must be encrypted (*sealed*) exactly if the run
     # is. But suppose that a run began unencrypted, and its senders have since begun to encrypt. If it is a hub, it
@@ -134,17 +158,7 @@ def send(context: CommandContext, command: _Message) -> Result:
     if not keeps_start:
         next_start = _NextStart(command.start, is_pinned, marked_at)
         txn.put(keyspace.next_start_key(run.id), pack_record(next_start))
-    if is_hub:
-        topic_delivery.receive(context, run, command, is_repeated=start.restored)
-    elif isinstance(command, commands.AddSubscriber):
-        raise UsageError(f"run {run.id} belongs to no topic")
-    # With `bounded`, a full mailbox refuses the message. Only a live run can empty its mailbox, so the message that
-    # has just started or restarted the run is exempt.
-    elif isinstance(command, commands.SignalWithStart):
-        signal_mail.deliver_with_start(context, run, command, bounded=outcome == "delivered")
-    else:
-        update_mail.deliver_update_with_start(context, run, command, bounded=outcome == "delivered")
-    return ok_result(*results.SentWithStart(outcome, marked_at))
+    return run
 
 
 def _match_earlier_copy(context: CommandContext, command: _Message, *, is_hub: bool) -> _Message:
@@ -245,14 +259,8 @@ def _restart_ended(
     # ended. The next generation must not receive those.
     update_mail.refuse_updates(context.txn, run.id, of_any_format=True)
     signal_mail.refuse_late_signals(context, run)
-    # Steps can leave rows in the application's database, under keys that include `restarted_at`. Suppose that a step of
-    # another run has sent this message, and a restored cluster repeats that step an hour later. The restarted run must
-    # find the same rows, so a digest of the message's id stands in for the time. It is 0 for other senders.
-    message_digest = (
-        lineage.of_restart_by_ask(start) if context.supports(commands.AskRun.tag) else 0
-    )
     # ``wants_newest`` would have the owner look up the version for new runs. This start is fresh, so its version holds.
-    fields = {"wants_newest": False, "restarted_at": message_digest or context.log_time}
+    fields: dict[str, Any] = {"wants_newest": False, "restarted_at": _restart_stamp(context, start)}
     is_encrypted = history.sealed_in(unpack_value(start.input)) is not None
     fields |= transitions.encryption_fields(context, run, encrypts=is_encrypted)
     # `encryption_fields` encrypts an unencrypted run only if the cluster supports leftover unencrypted messages in such
@@ -260,6 +268,17 @@ def _restart_ended(
     if is_encrypted and not mail.describe_unread(context.txn, run, limit=1):
         fields["encrypted"] = True
     return _restart(context, run, start, **fields)
+
+
+def _restart_stamp(context: CommandContext, start: commands.StartRun) -> int:
+    """Return `Run.restarted_at`, which is part of the keys of the rows that steps leave in the application's database.
+
+    It is normally the time of the log entry. But suppose that a step of another run has sent the message, and that a
+    cluster which was restored from a backup repeats that step an hour later. The restarted run must find the same rows.
+    So for such a sender, a digest of the message's id stands in for the time.
+    """
+    digest = lineage.of_restart_by_ask(start) if context.supports(commands.AskRun.tag) else 0
+    return digest or context.log_time
 
 
 def restart_if_signalled(

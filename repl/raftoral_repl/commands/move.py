@@ -150,28 +150,12 @@ def _to_cause(session: Session) -> Output:
 
     Suppose that an order has failed because its child `ship` has, and that one because its child `label` has. This goes
     to the order's error, then to that of `ship`, and ends at the statement of `label` that has raised.
-
-    A run may also be stuck: a bug *parks* it, and a *held* step waits for an operator. A trace's ``cause`` is the stop
-    that has raised the error which ended or parked its run.
     """
     run = session.run
     # `failed_child` returns a child's path if the user stands at an error that came from that child. Otherwise first go
     # to the cause in this run.
     if not session.failed_child():
-        newest = run.root.newest_route(run.route)
-        # The run is live and has no error of its own, so it may be waiting for a child that is stuck. Fetch the
-        # children from the cluster.
-        if not (run.current.newest.has_ended or run.current.newest.trace.cause):
-            yield from fetch_children(session, run.root)
-        tree = [*run.current.tree(run.route)]
-        parked = [route for route, each in tree if each.trace.bugs]
-        # A run that has ended waits for no held step.
-        is_live = not run.current.newest.has_ended
-        held = [route for route, each in tree if each.is_held] if is_live else []
-        # The run's own error comes first, then a parked run of its tree, and then a held one.
-        candidates = [newest] if run.current.newest.trace.cause else [*parked, *held, newest]
-        session.enter(candidates[0], session.at)
-        session.go(resolve_target(session, "cause"))
+        yield from _to_nearest_cause(session)
     # Then follow the error down, for as long as it has come from a child.
     while path := session.failed_child():
         try:
@@ -183,6 +167,29 @@ def _to_cause(session: Session) -> Output:
         # A child without an error of its own may have been cancelled or terminated (`interruption`). If it has neither,
         # stay at the stop where it was entered.
         session.go(child.trace.cause or child.trace.interruption() or session.at)
+
+
+def _to_nearest_cause(session: Session) -> Output:
+    """Go to the current run's own error, or else to a run in its tree that is stuck.
+
+    A run is stuck if a bug has *parked* it, or if a step is *held* for an operator. A trace's ``cause`` is the stop
+    that has raised the error which ended or parked its run.
+    """
+    run = session.run
+    newest = run.root.newest_route(run.route)
+    # The run is live and has no error of its own, so it may be waiting for a child that is stuck. Fetch the
+    # children from the cluster.
+    if not (run.current.newest.has_ended or run.current.newest.trace.cause):
+        yield from fetch_children(session, run.root)
+    tree = [*run.current.tree(run.route)]
+    parked = [route for route, each in tree if each.trace.bugs]
+    # A run that has ended waits for no held step.
+    is_live = not run.current.newest.has_ended
+    held = [route for route, each in tree if each.is_held] if is_live else []
+    # The run's own error comes first, then a parked run of its tree, and then a held one.
+    candidates = [newest] if run.current.newest.trace.cause else [*parked, *held, newest]
+    session.enter(candidates[0], session.at)
+    session.go(resolve_target(session, "cause"))
 
 
 def resolve_target(session: Session, target: str) -> int:
@@ -269,6 +276,7 @@ def _up(session: Session, _: str) -> Output:
         parent_route, path = route[:-1], route[-1]
         parent = session.run.root.at(parent_route).trace
         request = parent.stops[parent.child_stops[path]]
+        # A stop's `statement` is the stop of the statement that it belongs to.
         session.enter(parent_route, request.statement)
     else:
         raise UsageError("this is the outermost frame")

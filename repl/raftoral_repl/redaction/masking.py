@@ -120,7 +120,11 @@ class Masker:
         for at, text in enumerate(old):
             if text in kept:
                 continue
-            if len(old) == len(new) and isinstance(text, str) == isinstance(new[at], str):
+            # A string cannot stand in for bytes, nor the reverse.
+            has_counterpart = len(old) == len(new) and isinstance(text, str) == isinstance(
+                new[at], str
+            )
+            if has_counterpart:
                 self._substrings.add(text, new[at])
             else:
                 self._substrings.add(text, self._dummy(text))
@@ -159,15 +163,16 @@ class Masker:
 
     def failure(self, failure: Any) -> Any:
         """Mask the message and the fields of a failure, and drop its traceback."""
-        # `origin`, if present, is the place where it was raised, and then a map with its traceback.
+        # A failure may end with the place where it was raised, and then a map with its traceback.
         name, message, fields, *origin = failure
+        place, tracebacks = origin[:1], origin[1:]
         fields = {
             # These two fields decide whether and when the step is retried, so a replay needs them.
             key: value if key in ("outcome", RETRY_AFTER) else self.value(value, secret=True)
             for key, value in fields.items()
         }
-        origin[1:] = [{**each, "traceback": ""} for each in origin[1:]]
-        return [name, self._mask_text(message), fields, *origin]
+        emptied = [{**each, "traceback": ""} for each in tracebacks]
+        return [name, self._mask_text(message), fields, *place, *emptied]
 
     def _is_secret(self, name: str) -> bool:
         """Return whether ``name`` is to be redacted, and record that it occurs."""
@@ -220,6 +225,10 @@ class Masker:
         # The first character of a tag says what kind of value it is, as in "@Order" for a record.
         if _inner_tag(value)[:1] == RECORD:
             return _retagged(value, dict(zip(value, items, strict=True)))
+        return self._with_masked_keys(value, items, secret=secret)
+
+    def _with_masked_keys(self, value: dict[str, Any], items: list[Any], *, secret: bool) -> Any:
+        """Return a map that has the masked keys of ``value``, and the masked ``items`` as its values."""
         # Mask the keys as the code had them, so that the mask of a number is a number too.
         originals = _original_keys(value)
         # The stored text of each masked key -> (the masked key, its masked value).
