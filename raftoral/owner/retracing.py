@@ -75,7 +75,8 @@ SPAN_TOLERANCE_MS: Final = 10_000
 class _Rank(NamedTuple):
     """An open wait that has a rank.
 
-    - ``order``: the rank. It starts with the negated number of the history, followed by the position of the wait's end.
+    - ``order``: the rank, such as ``(-1, 12, ...)`` for a wait that ended at position 12 of history number 1.
+      Each retry starts a new history. Its number is negated, so that the waits of the latest one go first.
     - ``is_attempted``: the step is executed again, and does not reuse its earlier result.
     - ``contests``: for each contest around the wait, the contest's path and the index of the wait's branch.
     - ``carries``: the paths of the callbacks whose tokens the step hands out.
@@ -166,8 +167,9 @@ class Retracing:
         if isinstance(wait, WorkWait):
             # A compensation undoes an earlier step, and its path starts with `UNDO`.
             is_ending = wait.cancelling or wait.cleanup or wait.path.startswith(UNDO)
-            # It is too late to defer a step that has started. A cancelled step, a clean-up or a compensation is
-            # deferred only if it has a rank, and not at all once the run is cancelled.
+            # It is too late to defer a step that has started. And a step that only winds work down (it is cancelled,
+            # cleans up or compensates) waits just to keep its own place in the order. Without a rank it has no such
+            # place, and once the run is cancelled, it goes ahead regardless.
             if core.has_started(wait) or (is_ending and (rank is None or core.run.cancel_asked)):
                 return False
         # No branch waits for this callback, so its end cannot change the code's path.
@@ -314,6 +316,8 @@ def _outcome_of(core: OwnerState, reader: Reader, wait: Wait) -> Outcome | None:
             applies = outcome.kind == outcomes.VALUE
         case SignalWait() | UpdateWait() if outcome.kind == outcomes.MESSAGE:
             applies = mailboxes.arrival(reader, core.run.id, wait) is not None
+        # An update's wait can repeat only the receipt of a message, which is the case above. A wait for an operator's
+        # verdict on a step repeats nothing.
         case UpdateWait() | VerdictWait():
             applies = False
         case TimerWait() | SignalWait():

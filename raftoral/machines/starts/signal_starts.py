@@ -22,6 +22,9 @@ Two built-in kinds of run are restarted however they have ended:
   restarted whenever it completes while it still has an event or a subscriber.
 - An *alert's* run notifies operators, and its id stands for the alert's cause. If one failure of that run were final,
   nobody would hear of that cause again.
+
+``context.supports(feature)`` is false for a log entry from before the cluster had that feature. Such an entry must have
+the effect that it had then, or replicas would differ.
 """
 
 from __future__ import annotations
