@@ -171,7 +171,7 @@ def races_won_by(replay: Replay, path: str) -> Iterator[Join]:
 
 def surely_ends(branch: Branch) -> bool:
     """Return whether a branch that has not lost yet ends as soon as its present wait does."""
-    return not branch.cancelling and lookahead.is_last(branch.generator)
+    return not branch.cancelling and lookahead.surely_returns(branch.generator)
 
 
 def fellows(replay: Replay, wait: CallbackWait) -> tuple[Join | None, int]:

@@ -116,6 +116,18 @@ def is_last(generator: object) -> bool:
     return not any(map(Evaluator().may_block, own))
 
 
+def surely_returns(generator: object) -> bool:
+    """Like `is_last`, but the generator also has no ``raise`` ahead, and no exception handler that yields."""
+    scopes = _scopes(generator)
+    for scope in () if isinstance(scopes, Declared) else scopes:
+        function = scope.function
+        usual = function.reachable(scope.start, with_handlers=False)
+        in_handlers = function.reachable(scope.start, with_handlers=True) - usual
+        if not scope.is_ours and (usual & function.raises or in_handlers & function.yields.keys()):
+            return False
+    return is_last(generator)
+
+
 def last_inlets(generator: object, inner: Iterable[Inlet] = ()) -> set[Inlet]:
     """Return the inlets of a generator's last waits. ``inner`` are those of the effect at which it is suspended."""
     if isinstance(scopes := _scopes(generator), Declared):

@@ -379,6 +379,13 @@ def give_up():
     raise WorkflowFailed("GaveUp")
 
 
+def escalate():
+    try:
+        yield from give_up()
+    except WorkflowFailed:
+        yield from ship()
+
+
 def review():
     return Race(None, limited_reminder(), ReceiveSignal("withdraw"))
 
@@ -392,6 +399,19 @@ CONTESTS = {
     ),
     "failure that is not enough": (
         lambda: Parallel(None, limited_reminder(), ReceiveSignal("withdraw"), give_up()).enough(1),
+        True,
+    ),
+    "timeout of a wait that has its signal": (
+        lambda: Race(
+            None,
+            limited_reminder(),
+            ReceiveSignal("withdraw"),
+            ReceiveSignal("other").timeout("5s"),
+        ),
+        True,
+    ),
+    "deadline whose error is caught": (
+        lambda: Race(None, limited_reminder(), ReceiveSignal("withdraw"), escalate()),
         True,
     ),
     "message with more to do": (
