@@ -106,6 +106,11 @@ def needs_class(value: Any) -> bool:
     if members is None or isinstance(value, dict | list):
         items = value if isinstance(value, tuple | set | frozenset | deque) else ()
         return any(map(needs_class, members.values() if members else items))
+    return _changes_when_rebuilt(value)
+
+
+def _changes_when_rebuilt(value: Any) -> bool:
+    """Return whether validating an object's own data changes it, as when 500 cents become 50,000."""
     # The validators are the application's. If they raise anything for that data, nobody gets a wrong value.
     with suppress(Exception):
         data = _without_classes(EXACT_VALUES.encode(value))
@@ -131,7 +136,7 @@ def check_classes(tool: str, function: Callable[..., Any], needs: Mapping[str, b
         hints = hints_of(function)
         _, kinds = map_arguments(function, (), needs, lambda _, name: hints.get(name, Any))
     for name, kind in kinds.items():
-        if needs[name] and not any(map(layout_of, _classes_in(kind))):
+        if needs[name] and not _has_class_with_fields(kind):
             raise UsageError(
                 f"the function for {tool!r} in `tools` declares no class for `{name}`, so it would get plain data, "
                 f"which changes if it is validated again. Annotate `{name}` with the tool's type, in a `def` that "
@@ -139,8 +144,10 @@ def check_classes(tool: str, function: Callable[..., Any], needs: Mapping[str, b
             )
 
 
-def _classes_in(kind: Any) -> list[Any]:
-    return [get_origin(each) or each for each in nested_types(kind, in_records=False)]
+def _has_class_with_fields(kind: Any) -> bool:
+    """Return whether a type includes a class such as a model or a dataclass, as ``list[Order] | None`` does."""
+    classes = [get_origin(each) or each for each in nested_types(kind, in_records=False)]
+    return any(map(layout_of, classes))
 
 
 def _read(function: Callable[..., Any], name: str, stored: Any, shown: Any) -> Any:
@@ -289,14 +296,19 @@ def _keeps(given: Any, got: Any) -> bool:
     if not (isinstance(given, list) and isinstance(got, list)):
         return _is_same_scalar(given, got)
     if outer_tag(got) in _SETS:
-        # Order does not count in a set, and duplicates may have merged. Equal JSON is the quick test. Otherwise each
-        # given item must be kept by some item of the set, which must not have grown.
-        return {*map(to_json, given)} == {*map(to_json, got)} or (
-            all(any(_keeps(old, new) for new in got) for old in given) and len(got) <= len(given)
-        )
+        return _keeps_set(given, got)
     # A record that is a list, such as a named tuple, may have further fields with defaults.
     fits = len(given) == len(got) or (_is_record(got) and len(given) < len(got))
     return fits and all(map(_keeps, given, got))
+
+
+def _keeps_set(given: list[Any], got: list[Any]) -> bool:
+    """Return whether the set ``got`` has the items ``given``. Order does not count, and duplicates may have merged."""
+    if {*map(to_json, given)} == {*map(to_json, got)}:
+        return True
+    # The items may have been converted, such as "5" to 5.
+    has_each_item = all(any(_keeps(old, new) for new in got) for old in given)
+    return has_each_item and len(got) <= len(given)
 
 
 def _keeps_fields(given: dict[str, Any], got: dict[str, Any]) -> bool:
@@ -305,11 +317,8 @@ def _keeps_fields(given: dict[str, Any], got: dict[str, Any]) -> bool:
     A class may omit fields, or add some, but not both. If it drops ``cents=500`` and adds ``amount=0``, the default has
     probably taken the place of the given value.
     """
-    # The class may read `orderId` into its field `order_id`, by an alias that no dump of it shows. So pair up the keys
-    # that differ only in case, underscores and hyphens.
     if _is_record(got):
-        spelled = {_bare(key): key for key in got if key not in given}
-        named = {k if k in got else spelled.get(_bare(k), k): item for k, item in given.items()}
+        named = _respelled(given, got)
         # Two given keys, such as `orderId` and `order_id`, would go into one field, so one value is lost.
         if len(named) < len(given):
             return False
@@ -318,6 +327,17 @@ def _keeps_fields(given: dict[str, Any], got: dict[str, Any]) -> bool:
     return one_has_all_keys and all(
         _keeps(item, got[key]) for key, item in given.items() if key in got
     )
+
+
+def _respelled(given: dict[str, Any], got: dict[str, Any]) -> dict[str, Any]:
+    """Return ``given`` with its keys spelled as in ``got``, where they differ only in case, underscores and hyphens.
+
+    A class may read ``orderId`` into its field ``order_id``, by an alias that its JSON does not show.
+    """
+    spellings = {_bare(key): key for key in got if key not in given}
+    return {
+        key if key in got else spellings.get(_bare(key), key): item for key, item in given.items()
+    }
 
 
 def _bare(key: str) -> str:

@@ -288,11 +288,7 @@ class Snapshot:
         # A constant base, such as `int`, has no content to watch. `ZoneInfo` is one too, but is recognized by its
         # module, since importing it would slow down every start.
         if base not in _CONSTANT_BASES and base.__module__ != "zoneinfo":
-            # Two more kinds can be read. The position of a built-in iterator shows in its length hint, and a
-            # `random.Random`, whose native base is in the module `_random`, has `getstate`.
-            has_position = base.__module__ == "builtins" and hasattr(base, "__length_hint__")
-            is_random_generator = base.__module__ == "_random"
-            self.is_complete &= has_position or base in _READABLE_BASES or is_random_generator
+            self.is_complete &= _is_readable(base)
             self._visit_content(variable, item)
         self._visit_fields(variable, item)
 
@@ -435,6 +431,15 @@ def _is_opaque(module: object) -> bool:
         and module != _VALUES_MODULE
         and not module.startswith(_EFFECTS_PACKAGE)
     )
+
+
+def _is_readable(base: type) -> bool:
+    """Return whether a `Snapshot` can read the whole state of the objects with this native base."""
+    # The position of a built-in iterator shows in its length hint.
+    has_position = base.__module__ == "builtins" and hasattr(base, "__length_hint__")
+    # The native base of `random.Random`, which has `getstate`, is in this module.
+    is_random_generator = base.__module__ == "_random"
+    return has_position or base in _READABLE_BASES or is_random_generator
 
 
 def _is_same(before: list[Any], now: list[Any]) -> bool:

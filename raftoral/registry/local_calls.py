@@ -34,9 +34,10 @@ from raftoral.registry.pyproject import find_application
 from raftoral.registry.targets import rwf_files
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Container, Iterator, Sequence
 
     from raftoral.lang.calls import Call
+    from raftoral.lang.check.workflows import Workflow
     from raftoral.lang.ir import Unit
     from raftoral.lang.read import Read
     from raftoral.lang.source import Span
@@ -57,27 +58,11 @@ def call_diagnostics(
     allowed = file.allowed(CONTRACT_DIFFERS)
     # `workflow` is the checker's view of the same workflow as `unit`, and has the places in the source.
     for unit, workflow in zip(file.units, file.workflows, strict=False):
-        # The contracts of the workflows that this one starts, and of those that it sends to or awaits.
-        contracts = workflow.children | workflow.targets
-        for call in checked_calls(unit, workflow):
-            namesakes = [each for (name, _), each in contracts.items() if name == call.name]
-            # A call that starts no run, such as a signal, has no version. Any contract of that name gives its location.
-            contract = next(
-                (each for each in namesakes if each.version == call.version), namesakes[0]
-            )
-            # This is the workflow itself with its body, and no mere contract, so the compiler has checked the call.
-            if contract.definition.block is not None:
-                continue
-            if call.target in allowed:
-                continue
+        for call, span in _calls_by_contract(file, unit, workflow, allowed):
             units = [
                 *(each for each in file.units if each.name == call.name),
                 *units_named(call.name),
             ]
-            # `origin` stands for the file that declares the contract, and `definitions` for this file. A warning must
-            # point into this file, so for an imported contract it goes to the `import` line.
-            is_imported = contract.origin is not workflow.definitions
-            span = file.import_span(contract.origin.path) if is_imported else contract.name.span
             for text in _compare(call, units, registry):
                 message = f"the contract of `{call.name}` does not match: {text}"
                 found[message, span] = not isinstance(text, Caution)
@@ -93,6 +78,26 @@ def call_diagnostics(
         Diagnostic(CONTRACT_DIFFERS, message, span, severity="warning", is_slip=is_slip)
         for (message, span), is_slip in found.items()
     ]
+
+
+def _calls_by_contract(
+    file: Read, unit: Unit, workflow: Workflow, allowed: Container[tuple[str, int]]
+) -> Iterator[tuple[Call, Span]]:
+    """Yield a workflow's calls that rely on a contract and are not ``allowed``, each with the place for a warning."""
+    # The contracts of the workflows that this one starts, and of those that it sends to or awaits.
+    contracts = workflow.children | workflow.targets
+    for call in checked_calls(unit, workflow):
+        namesakes = [each for (name, _), each in contracts.items() if name == call.name]
+        # A call that starts no run, such as a signal, has no version. Any contract of that name gives its location.
+        contract = next((each for each in namesakes if each.version == call.version), namesakes[0])
+        # A declaration with a body is the workflow itself, so the compiler has checked the call.
+        has_body = contract.definition.block is not None
+        if has_body or call.target in allowed:
+            continue
+        # `origin` stands for the file that declares the contract, and `definitions` for this file. A warning must
+        # point into this file, so for an imported contract it goes to the `import` line.
+        is_imported = contract.origin is not workflow.definitions
+        yield call, file.import_span(contract.origin.path) if is_imported else contract.name.span
 
 
 def project_units(

@@ -89,11 +89,7 @@ class Deps:
         depth = _turn_depth.get()
         keys = set()
         for field in map(self._field, self._paths):
-            # Two deps objects may share one list, so a mutable (unhashable) value is identified by its own address. Two
-            # equal numbers may be the same object by chance, so any other value is identified by the object that has it
-            # (`owner`) and by the field's name.
-            is_mutable = type(field.value).__hash__ is None
-            shared, name = (field.value, "") if is_mutable else (field.owner, field.key)
+            shared, name = _identity(field)
             key = f"{depth} {id(shared)} {name}"
             # The entry keeps `shared` alive, so that no other object gets its address.
             first_turn_id, _ = first_users.setdefault(key, (turn_id, shared))
@@ -130,18 +126,7 @@ class Deps:
         before = {path: (self._encode(path), self._containers(path)) for path in self._paths}
 
         def changes() -> dict[str, list[Any]]:
-            found: dict[str, list[Any]] = {}
-            unlisted_now = self._unlisted_data()
-            # First the fields that `stored_deps` does not list, which should not have changed.
-            for path in unlisted_before | unlisted_now:
-                if unlisted_before.get(path) == unlisted_now.get(path):
-                    continue
-                if self._has_stored_deps:
-                    warn_once(f"{_undeclared(path, actor)}, unless it is only a cache")
-                    break
-                # Record the change as not stored. `check_stored` then raises for it, both in this attempt and in a
-                # later one that reuses the call.
-                found[path] = [_NOT_STORED, []]
+            found = self._unlisted_changes(unlisted_before, actor)
             # Then the listed fields. An `obstacle` is the reason why a value cannot be stored.
             for path, (old_text, old_containers) in before.items():
                 encoded = encode_output(read_path(self._ctx, path))
@@ -158,6 +143,21 @@ class Deps:
             return found
 
         return changes
+
+    def _unlisted_changes(self, before: dict[str, object], actor: str) -> dict[str, list[Any]]:
+        """Return a call's changes to unlisted fields, or only warn if the user has passed ``stored_deps``."""
+        found: dict[str, list[Any]] = {}
+        now = self._unlisted_data()
+        for path in before | now:
+            if before.get(path) == now.get(path):
+                continue
+            if self._has_stored_deps:
+                warn_once(f"{_undeclared(path, actor)}, unless it is only a cache")
+                break
+            # Record the change as not stored. `check_stored` then raises for it, both in this attempt and in a later
+            # one that reuses the call.
+            found[path] = [_NOT_STORED, []]
+        return found
 
     def restore(self, changes: Mapping[str, list[Any]], park: Callable[[str], NoReturn]) -> None:
         """Repeat the changes of a stored call, when a later attempt reuses its result.
@@ -249,6 +249,16 @@ class Deps:
             for field in fields
             if not skips(field)
         }
+
+
+def _identity(field: Member) -> tuple[object, object]:
+    """Return an object and a name that together identify a field, whichever deps object leads to it.
+
+    Two deps objects may share one list, so a mutable value identifies the field by itself. Two equal numbers may be the
+    same object by chance, so any other field is identified by the object that has it, and by its name there.
+    """
+    is_mutable = type(field.value).__hash__ is None
+    return (field.value, "") if is_mutable else (field.owner, field.key)
 
 
 def _undeclared(path: str, actor: str) -> str:

@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from raftoral.machines.base import Result
     from raftoral.machines.context import CommandContext
     from raftoral.machines.records.runs import Run
+    from raftoral.machines.retry.outcomes import Outcome
 
 
 def complete(context: CommandContext, command: commands.CompleteCallback) -> Result:
@@ -132,9 +133,8 @@ def complete_step(
         return ok_result("seen")
     _check_pending(context.txn, run, path, record)
     # A retry withholds the callback until the steps that came before its result have ended again.
-    if (
-        outcome := callbacks.before_retry(context.txn, run, path, record.token)
-    ) and outcome.is_withheld:
+    earlier = callbacks.before_retry(context.txn, run, path, record.token)
+    if earlier and earlier.is_withheld:
         raise _not_reached(run, path)
     callbacks.record_completed(context.txn, run, event)
     if not is_mail:
@@ -169,21 +169,15 @@ def _find_by_token(context: CommandContext, text: str) -> tuple[Run, str, Open]:
             "unknown_callback",
             f"run {token.run_id} not found; finished runs are deleted after their retention time",
         )
-    if outcome := callbacks.before_retry(context.txn, run, token.path, digest):
-        # The token is from before a retry. Suppose that the courier has delivered a result (`outcome.event`), and
-        # repeats its request now. That result still counts, so respond as for a callback that has ended with it. The
-        # exception is a reopened callback whose `carriers`, the steps that hand out the token, may be executed again.
-        # The courier may then be responding to a new request, so the current record decides.
-        is_reopened = record is not None and not record.outcome
-        may_send_token_again = bool(outcome.carriers)
-        keeps_old_result = record is None or (is_reopened and not may_send_token_again)
-        if outcome.event and keeps_old_result:
+    if earlier := callbacks.before_retry(context.txn, run, token.path, digest):
+        # The token is from before a retry. Respond as for a callback that has ended, if its old result still counts.
+        if _keeps_old_result(earlier, record):
             ended = Open(
                 digest,
                 due=Millis(0),
                 beat=0,
                 beaten_at=Millis(0),
-                outcome=callbacks.digest_of(outcome),
+                outcome=callbacks.digest_of(earlier),
             )
             return run, token.path, ended
         # The retried code has yet to open the callback again.
@@ -201,6 +195,20 @@ def _find_by_token(context: CommandContext, text: str) -> tuple[Run, str, Open]:
             "secret, so use the token that the workflow handed out",
         )
     return run, token.path, record
+
+
+def _keeps_old_result(earlier: Outcome, record: Open | None) -> bool:
+    """Return whether a callback has a result from before a retry that still counts.
+
+    ``earlier`` is what the retry has remembered of the callback. ``record`` is None until the code opens it again.
+    """
+    if not earlier.event:  # The holder had delivered no result.
+        return False
+    if record is None:
+        return True
+    # The `carriers` are the steps that hand out the token, if they may be executed again. The courier may then be
+    # responding to a new request, so the current record decides. It also does once the callback has ended again.
+    return not earlier.carriers and not record.outcome
 
 
 def _not_reached(run: Run, path: str) -> Refused:

@@ -60,43 +60,11 @@ def start(context: CommandContext, command: commands.StartRun) -> Result:
     if command.must_exist and (existing is None or existing.only_records_refusal):
         check_slot(context.txn, command.run_id, fenced=True)
         raise Refused("result_expired", earlier_children.expired_message(command.run_id))
-    # A detached child that the parent started before its retry, in a part of the history that the retry has dropped.
-    # The parent's code has now reached that start again.
     if (
         existing is not None
-        and command.must_exist
-        and not existing.unstarted
-        and children.awaiting_run(command.parent) is None
-        and runs.rules_of(context.txn, existing).retries_keep_outcomes
+        and (response := _prepare_child(context, existing, command)) is not None
     ):
-        # Had the retry kept that start in the history, the child would have got `REVIVE`. Treat it the same way.
-        check_slot(context.txn, command.run_id)
-        return _revive(context, existing, command)
-    if (
-        existing is not None
-        and context.supports("earlier_children")
-        # The child is still live, but the retried parent calls it with another input, so it is cancelled first.
-        and superseded_children.is_superseded(context, existing, command)
-    ):
-        check_slot(context.txn, command.run_id)
-        return superseded_children.cancel(context, existing)
-    if (
-        # A retried parent makes the same call again. The field `parent` identifies one request, so if it were equal,
-        # this command would only be a duplicate of the one that started the child.
-        command.policy in (RESUME, RESUME_ANEW)
-        and existing is not None
-        and existing.parent != command.parent
-        and has_same_input(context, existing, command)
-        and not id_conflicts.is_of_earlier_run(existing, command)
-    ):
-        # The child can be retried only once it has ended. The parent's group resends this start until then.
-        if existing.live and existing.cancel_asked:
-            reason = f"run {existing.id} was asked to stop, and has not ended yet"
-            return deferred.defer(context, existing, command.parent, reason)
-        has_failed = not (existing.live or existing.unstarted) and existing.status != COMPLETED
-        # If a user has cancelled or terminated the child since the parent's retry, the child stays stopped.
-        if has_failed and not deferred.is_overruled(context.txn, existing, command):
-            retry_ended(context, existing, Request.of_parent(context, command))
+        return response
     # If the child was just retried, this joins it.
     result = starting.start(context, command)
     if (
@@ -108,6 +76,66 @@ def start(context: CommandContext, command: commands.StartRun) -> Result:
     ):
         scheduled_runs.notify_live(context, existing)
     return result
+
+
+def _prepare_child(
+    context: CommandContext, child: Run, command: commands.StartRun
+) -> Result | None:
+    """Retry or cancel a child that a retried parent requests again. Return None if the ordinary start is to follow."""
+    if _repeats_detached_start(context, child, command):
+        check_slot(context.txn, command.run_id)
+        return _revive(context, child, command)
+    # The child is still live, but the retried parent calls it with another input, so it is cancelled first.
+    if context.supports("earlier_children") and superseded_children.is_superseded(
+        context, child, command
+    ):
+        check_slot(context.txn, command.run_id)
+        return superseded_children.cancel(context, child)
+    if _repeats_call(context, child, command):
+        return _resume(context, child, command)
+    return None
+
+
+def _repeats_detached_start(
+    context: CommandContext, child: Run, command: commands.StartRun
+) -> bool:
+    """Return whether a retried parent starts a detached child for the second time.
+
+    The retry has dropped the first start from the parent's history, and the parent's code has reached it again. Had the
+    retry kept that start, the child would have got `REVIVE`, so it is treated the same way.
+    """
+    return (
+        command.must_exist
+        and not child.unstarted
+        # No run awaits the child, so it is detached.
+        and children.awaiting_run(command.parent) is None
+        and runs.rules_of(context.txn, child).retries_keep_outcomes
+    )
+
+
+def _repeats_call(context: CommandContext, child: Run, command: commands.StartRun) -> bool:
+    """Return whether a retried parent makes the call again that has started ``child``."""
+    return (
+        command.policy in (RESUME, RESUME_ANEW)
+        # `parent` identifies one request. If it were equal, this command would only be a duplicate of the first.
+        and child.parent != command.parent
+        and has_same_input(context, child, command)
+        # A deleted order-7 may have left its child behind, which is not the child of a new order-7.
+        and not id_conflicts.is_of_earlier_run(child, command)
+    )
+
+
+def _resume(context: CommandContext, child: Run, command: commands.StartRun) -> Result | None:
+    """Retry a child that has ended without completing. Return a response only if the start has to wait."""
+    # The child can be retried only once it has ended. The parent's group resends this start until then.
+    if child.live and child.cancel_asked:
+        reason = f"run {child.id} was asked to stop, and has not ended yet"
+        return deferred.defer(context, child, command.parent, reason)
+    has_failed = not (child.live or child.unstarted) and child.status != COMPLETED
+    # If a user has cancelled or terminated the child since the parent's retry, the child stays stopped.
+    if has_failed and not deferred.is_overruled(context.txn, child, command):
+        retry_ended(context, child, Request.of_parent(context, command))
+    return None
 
 
 def _revive(context: CommandContext, child: Run | None, command: commands.StartRun) -> Result:

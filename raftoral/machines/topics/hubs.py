@@ -203,12 +203,19 @@ def add_event(
     if receipts.must_read(txn, hub_id):
         receipts.mark(txn, hub_id, delivered_id)
     hub = hub._replace(end=hub.end + 1, size=hub.size + len(payload))
-    # Drop the oldest events if the hub is over its limits. The present subscribers have been sent them. `dropped_at`
-    # lets `_check_room` refuse a later subscriber that would miss them.
+    hub = _trim(txn, hub_id, hub)
+    _put(txn, hub_id, hub)
+    return hub
+
+
+def _trim(txn: Transaction, hub_id: str, hub: Hub) -> Hub:
+    """Drop the oldest events while a hub is over its limits, and return the new totals.
+
+    The present subscribers have been sent them. ``dropped_at`` lets `_check_room` refuse a later one that wants them.
+    """
     while hub.events > 1 and (hub.events > KEPT_EVENTS_MAX or hub.size > KEPT_BYTES_MAX):
         oldest = _event(txn, hub_id, hub.first)
         hub = _drop_oldest(txn, hub_id, hub, oldest)._replace(dropped_at=oldest.at)
-    _put(txn, hub_id, hub)
     return hub
 
 
@@ -247,14 +254,10 @@ def _forward(
     receivers: list[tuple[RunId, Subscriber]],
 ) -> None:
     """Post an event to some subscribers. The send queue has its payload under the number ``shared``."""
-    sent_at = event.written_at if event.is_resent else 0
-    # With `must_read`, a subscriber sends a *receipt* when it has read an event. The hub learns of that setting, and of
-    # `keep`, from the first step of its code. So while `keep` is 0, ask for a receipt in any case.
-    wants_receipt = context.supports("alerts") and (
-        receipts.must_read(context.txn, hub_id) or not find(context.txn, hub_id).keep
-    )
+    wants_receipt = _wants_receipt(context, hub_id)
     # The subscriber gets at most one of two times. An event that was first published before a restore has that time as
     # `sent_at`. Any other has `published_at`, which orders it among the subscriber's other messages.
+    sent_at = event.written_at if event.is_resent else 0
     is_ordered = context.supports("ordered_inlets") and not event.is_resent
     published_at = (event.written_at or event.at) if is_ordered else 0
     # Each command has an empty payload, since the send queue adds the shared copy.
@@ -285,6 +288,16 @@ def _forward(
     for (run_id, each), last in zip(receivers, numbers, strict=True):
         record = pack_record([each.token, each.encrypted, last, each.since])
         context.txn.put(prefix + run_id.encode(), record)
+
+
+def _wants_receipt(context: CommandContext, hub_id: str) -> bool:
+    """Return whether a subscriber must report that it has read an event, as a topic with ``must_read`` demands.
+
+    The hub learns of that setting, and of ``keep``, from the first step of its code. Until then, it asks in any case.
+    """
+    if not context.supports("alerts"):
+        return False
+    return receipts.must_read(context.txn, hub_id) or not find(context.txn, hub_id).keep
 
 
 def _shared_key(hub_id: str, number: int) -> bytes:
@@ -435,6 +448,18 @@ def add_subscriber(
     txn.put(_subscriber_key(hub_id, run_id), pack_record(subscriber))
     if hub.events > FEW_EVENTS and context.supports("bounded_topics"):
         _throttle_subscription(context, hub_id)
+    _post_kept_events(context, command, hub, subscriber, lost)
+
+
+def _post_kept_events(
+    context: CommandContext,
+    command: commands.AddSubscriber,
+    hub: Hub,
+    subscriber: Subscriber,
+    lost: range,
+) -> None:
+    """Post a new subscriber the kept events that were published at its time ``since`` or later."""
+    txn, hub_id, run_id = context.txn, command.run_id, command.subscriber
     # An undated event was first published at some time in `lost`. If `since` is in there too, their order is unknown.
     needs_dates = not command.is_renewal and command.since in lost
     for number in range(hub.first, hub.end):

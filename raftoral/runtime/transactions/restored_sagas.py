@@ -51,6 +51,9 @@ KEPT_MAX: Final = 1_000
 _NO_ROW: Final = ""
 """The response of a probe that has found nothing."""
 
+_STILL_PROBING: Final = ""
+"""Stands in place of a reason to park while a probe is in flight."""
+
 _CANCEL: Final = "Cancel the run to finish compensating, which skips any code after the saga"
 _TERMINATE: Final = (
     "Terminate the run, and compensate its other steps by hand where that is missing"
@@ -84,21 +87,8 @@ class RestoredSagas:
         # An operator may have changed rows before a resume, so look again after one.
         if cached.findings is None or cached.findings.resumed_at != run.resumed_at:
             cached.findings = Findings(run.resumed_at)
-        # Each value is a finished step and its compensation, whose state is `OPEN` while its saga runs, and `KEPT` once
-        # the saga has completed. Select those that need a look-up, and let the replay forget the others. The open sagas
-        # of a cancelled run need none, since it will compensate them anyway.
-        pairs = steps.values()
-        kept = [(step, undo) for step, undo in pairs if undo.state == KEPT][-KEPT_MAX:]
-        opened = [
-            (step, undo) for step, undo in pairs if undo.state == OPEN and not run.cancel_asked
-        ]
-        steps = replay.compensable = {step.path: (step, undo) for step, undo in (*kept, *opened)}
-        # The pending calls of activities, except compensations and those that are being cancelled.
-        waits = [
-            wait
-            for wait in replay.waits.values()
-            if isinstance(wait, ComputeWait) and not (wait.cancelling or wait.path.startswith(UNDO))
-        ]
+        steps = replay.compensable = _steps_to_look_up(steps, is_cancelled=run.cancel_asked)
+        waits = _pending_calls(replay)
         # A pending step that has a compensation is looked up in advance. After its end it may be too late: the code may
         # at once request a child run, and that request cannot be withdrawn. `calls` maps each path to the arguments of
         # its probe.
@@ -112,7 +102,7 @@ class RestoredSagas:
             for path, (called, subject) in calls.items()
         }
         if None in rows.values():
-            return ""  # A probe is in flight.
+            return _STILL_PROBING
         # These steps were not compensated, and need no further look-up.
         for path in [path for path in steps if rows[path] != HAS_RESULT]:
             del steps[path]
@@ -130,7 +120,7 @@ class RestoredSagas:
         if repeats:
             return None
         if repeats is None:
-            return ""  # A probe is in flight.
+            return _STILL_PROBING
         # If the code has already requested a child, in an event that is not committed yet, a cancellation would not
         # withdraw that request. So advise terminating the run.
         advice = _TERMINATE if any(map(is_child, replay.uncommitted)) else _CANCEL
@@ -195,6 +185,29 @@ class RestoredSagas:
                 context = cached.core.context(subject, Pulse())
                 self._fences.find(cached, kind, called, context, on_response)
         return rows[key]
+
+
+def _steps_to_look_up(
+    steps: dict[str, tuple[WorkWait, Compensate]], *, is_cancelled: bool
+) -> dict[str, tuple[WorkWait, Compensate]]:
+    """Return those of a run's finished steps, each with its compensation, whose rows must be read.
+
+    A compensation's state is `OPEN` while its saga runs, and `KEPT` once the saga has completed. The open sagas of a
+    cancelled run need no look-up, since it will compensate them anyway.
+    """
+    pairs = steps.values()
+    kept = [(step, undo) for step, undo in pairs if undo.state == KEPT][-KEPT_MAX:]
+    opened = [(step, undo) for step, undo in pairs if undo.state == OPEN and not is_cancelled]
+    return {step.path: (step, undo) for step, undo in (*kept, *opened)}
+
+
+def _pending_calls(replay: Replay) -> list[ComputeWait]:
+    """Return the pending calls of activities, except compensations and those that are being cancelled."""
+    return [
+        wait
+        for wait in replay.waits.values()
+        if isinstance(wait, ComputeWait) and not (wait.cancelling or wait.path.startswith(UNDO))
+    ]
 
 
 def _reason(path: str, advice: str) -> str:

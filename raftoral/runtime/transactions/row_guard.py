@@ -48,7 +48,7 @@ from raftoral.runtime.transactions import committed_steps
 from raftoral.runtime.transactions.loss_reasons import loss_reason
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Container, Sequence
 
     from raftoral.ids import GroupId, RunId
     from raftoral.machines.records.runs import Run
@@ -195,12 +195,9 @@ class RowGuard:
         # There are two reasons to park. A look-up has found a `loss`. Or attempts have missed a row `MISSES_MAX` times
         # (`fallback`). In that case, first let the look-up finish (`is_suspect`), since it may name the lost steps.
         if state.loss is not None or (state.fallback and not state.is_suspect):
-            why = state.fallback
-            if state.loss is not None:
-                may_fork = self._may_fork(fences, cached, wait, state.loss)
-                why = loss_reason(run, wait.path, state.loss, skipped, may_fork=may_fork)
-            reason = calls.refusal(wait.effect.call.activity, wait.path, why)
-            return Clearance(may_start=False, reason=reason)
+            return Clearance(
+                may_start=False, reason=self._reason_to_park(fences, cached, wait, state, skipped)
+            )
         # The rows of completed children must be found too. Postpone the step until their histories have been read.
         if state.unread_children:
             if state.reading is None or state.reading.done():
@@ -228,6 +225,21 @@ class RowGuard:
         if wait.attempt == 1 and wait.outcome is AttemptOutcome.NOT_STARTED:
             state.first_attempts.setdefault(wait.path, run.length)
         return Clearance(may_start=True, rows=[[*each] for each in own_rows])
+
+    def _reason_to_park(
+        self,
+        fences: Fences,
+        cached: CachedRun,
+        wait: ComputeWait,
+        state: EarlierRows,
+        skipped: Container[str],
+    ) -> str:
+        """Return the operator's message for a run that has lost a row, or whose attempts keep missing one."""
+        why = state.fallback
+        if state.loss is not None:
+            may_fork = self._may_fork(fences, cached, wait, state.loss)
+            why = loss_reason(cached.core.run, wait.path, state.loss, skipped, may_fork=may_fork)
+        return calls.refusal(wait.effect.call.activity, wait.path, why)
 
     def on_missing_row(self, cached: CachedRun, path: str = "") -> None:
         """Have the run's next step look up its whole history, which shows all that is lost.
@@ -350,11 +362,19 @@ class RowGuard:
             state.loss = loss
         else:
             state.is_suspect, state.found_until, state.found_at = False, position, self._loop.time()
-            # All rows were found. A database loses its newest commits first, so it is enough to keep looking for the
-            # newest by commit time (`at`). Keeping half of `ROWS_PER_ATTEMPT` leaves room for new steps before the next
-            # look-up. The `later` rows were added during this look-up, which has not covered them.
             for steps in state.unvouched.values():
-                found = sorted((s for s in steps if s.position < position), key=lambda s: s.at)
-                later = [each for each in steps if each.position >= position]
-                steps[:] = found[-ROWS_PER_ATTEMPT // 2 :] + later
+                steps[:] = _still_to_find(steps, position)
         wake()
+
+
+def _still_to_find(steps: list[Committed], found_until: int) -> list[Committed]:
+    """Return the rows that attempts must still look for, after a look-up has found all before ``found_until``.
+
+    A database loses its newest commits first, so of the found rows only the newest are needed. Keeping half of
+    `ROWS_PER_ATTEMPT` leaves room for new steps before the next look-up.
+    """
+    found = sorted(
+        (each for each in steps if each.position < found_until), key=lambda each: each.at
+    )
+    added_meanwhile = [each for each in steps if each.position >= found_until]
+    return found[-ROWS_PER_ATTEMPT // 2 :] + added_meanwhile

@@ -113,12 +113,7 @@ class ParkedStarts:
         if loop.time() < self._due_at and not has_changed:
             return
         if has_changed:
-            # `futile` caches the runs for which step 1 has found no correction. After a deploy, that may be outdated.
-            self._calls.futile.clear()
-            self._has_parked = True
-            # Do step 3 in the next two passes. A message may have been refused just before the deploy, while its sender
-            # parks only after the first pass.
-            self._resends_due = 2
+            self._on_possible_deploy()
         self._due_at, self._checked_index = loop.time() + CHECK_EVERY_S, index
         # Clear the flag once no run is parked, so that later ticks need not look.
         self._has_parked = self._has_parked and any(map(self._parked_runs, self._led))
@@ -126,6 +121,15 @@ class ParkedStarts:
         if self._resends_due or self._has_parked or any(map(self._parked_starts, self._led)):
             self._task = loop.create_task(self._try_all(resends=self._resends_due > 0))
             self._resends_due = max(0, self._resends_due - 1)
+
+    def _on_possible_deploy(self) -> None:
+        """Have the next passes repeat steps 1 and 3 for all parked runs."""
+        # `futile` caches the runs for which step 1 has found no correction. After a deploy, that may be outdated.
+        self._calls.futile.clear()
+        self._has_parked = True
+        # Do step 3 in the next two passes. A message may have been refused just before the deploy, while its sender
+        # parks only after the first pass.
+        self._resends_due = 2
 
     def close(self) -> None:
         """Cancel the current pass."""

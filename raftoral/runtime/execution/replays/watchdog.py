@@ -277,18 +277,14 @@ class Watchdog:
             is_same_record = is_logging and self._has_seen_record
             self._has_seen_record = is_logging
             used_s = self._cpu_at_last_check - earlier_cpu
-            # A thread that has used less CPU time than this since the last check counts as blocked.
-            blocked_below_s = self.interval_s / 10
-            if is_same_record and used_s < blocked_below_s:
+            if is_same_record and used_s < self._blocked_below_s:
                 # Two checks have found the thread blocked while it writes the same log record, as to a full pipe. That
                 # is not the step's fault, so do not count this check.
                 return True
             is_converting = self._is_converting(frames)
+            # A caller that wants an early abort gets no allowance for conversions.
             if is_converting and not self.checks_allowed:
-                # Charge the allowance, and leave this time out of the step's own. A conversion that is blocked uses no
-                # CPU time, so charge a minimum, or it would never be aborted.
-                self._conversions_s += max(used_s, blocked_below_s)
-                self._cpu_at_first_check += used_s
+                self._charge_conversion(used_s)
                 return True
             checks = self._checks = self._checks + 1
             if checks == 1:
@@ -299,11 +295,23 @@ class Watchdog:
             if frames and not self.aborts and not is_converting:
                 self.line = stacks.application_line(frames)
             if frames and self._must_abort(checks, calls):
-                # If the thread is in a log handler with a new record, it keeps logging, so abort it at its next record.
-                # Otherwise abort now, and fall back to the next record if no safe instruction is found.
-                is_new_record = is_logging and not is_same_record
-                self._aborts_at_record = is_new_record or not self._abort(calls)
+                self._abort_now_or_at_record(calls, keeps_logging=is_logging and not is_same_record)
             return True
+
+    @property
+    def _blocked_below_s(self) -> float:
+        """A thread that has used less CPU time than this between two checks counts as blocked."""
+        return self.interval_s / 10
+
+    def _charge_conversion(self, used_s: float) -> None:
+        """Count the CPU time since the last check against the allowance for conversions, not the step's limit."""
+        # A conversion that is blocked uses no CPU time, so charge a minimum, or it would never be aborted.
+        self._conversions_s += max(used_s, self._blocked_below_s)
+        self._cpu_at_first_check += used_s
+
+    def _abort_now_or_at_record(self, calls: set[str], *, keeps_logging: bool) -> None:
+        """Abort the step. If it ``keeps_logging``, or no safe instruction is found, do so at its next log record."""
+        self._aborts_at_record = keeps_logging or not self._abort(calls)
 
     def _is_converting(self, frames: list[FrameType]) -> bool:
         """Return whether a check finds the step in a conversion that is not counted against its code."""
