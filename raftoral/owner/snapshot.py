@@ -153,6 +153,7 @@ class Snapshot:
             variable, item = self._queue.popleft()
             if id(item) not in self._seen:
                 self._seen[id(item)] = item
+                # An object takes longer to compare than a plain item, so a caller may give it a higher cost.
                 self._spend(object_cost + (len(item) if isinstance(item, _CONTAINERS) else 0))
                 self._visit(variable, item)
                 if len(self._watches) >= next_pass:
@@ -246,7 +247,8 @@ class Snapshot:
             self._follow(variable, (item.__self__,))
         elif isinstance(item, CellType):
             self._visit_attribute(variable, item, "cell_contents")
-        # A `Cell` is a checkpoint of the workflow: a variable whose value is stored in the history.
+        # A `Cell` is a checkpoint of the workflow: a variable whose value is stored in the history. Its `changes`
+        # counts how often it was set.
         elif isinstance(item, Cell):
             self._visit_attribute(variable, item, "value")
             self._visit_attribute(variable, item, "changes")

@@ -127,7 +127,7 @@ class Deps:
 
         def changes() -> dict[str, list[Any]]:
             found = self._unlisted_changes(unlisted_before, actor)
-            # Then the listed fields. An `obstacle` is the reason why a value cannot be stored.
+            # Add the listed fields. An `obstacle` is the reason why a value cannot be stored.
             for path, (old_text, old_containers) in before.items():
                 encoded = encode_output(read_path(self._ctx, path))
                 new_containers = self._containers(path)
@@ -257,6 +257,7 @@ def _identity(field: Member) -> tuple[object, object]:
     Two deps objects may share one list, so a mutable value identifies the field by itself. Two equal numbers may be the
     same object by chance, so any other field is identified by the object that has it, and by its name there.
     """
+    # Mutable containers, such as lists and dicts, are not hashable.
     is_mutable = type(field.value).__hash__ is None
     return (field.value, "") if is_mutable else (field.owner, field.key)
 

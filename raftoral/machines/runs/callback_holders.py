@@ -55,8 +55,9 @@ if TYPE_CHECKING:
 def complete(context: CommandContext, command: commands.CompleteCallback) -> Result:
     """Complete a callback. A duplicate of the same completion changes nothing."""
     run, path, record = _find_by_token(context, command.token)
-    # With `is_mail`, the result waits outside the history until the owner reads it, as a signal does, so that it cannot
-    # overtake an earlier message. That does not apply to approvals, or to log entries from before the feature.
+    # Suppose that the order waits for the delivery or a withdrawal, and the withdrawal has come first but is unread. So
+    # that the result cannot overtake it, the result waits like a message (`is_mail`) until the owner reads it. That
+    # does not apply to approvals, or to log entries from before the feature.
     is_mail = context.supports("ordered_inlets") and not path.endswith(DECISION)
     # If the run has no other messages, there is nothing to overtake. But that is unknown if the application relays
     # signals from a table in its database (an *outbox*): an earlier one may still be on its way.

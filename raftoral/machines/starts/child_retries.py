@@ -14,6 +14,9 @@ the child a `StartRun`, which `start` applies. Its *policy* says what to do with
 
 A *live* run has not ended, and an ``unstarted`` one is only the record of a start that no code has accepted.
 
+An ordinary start goes on to `starting.start`. `check_slot` refuses an id that belongs to another Raft group. With
+``fenced``, it also refuses a new id that this group has passed on to a group that was added later.
+
 A log may hold the commands of earlier releases, and applying them must have the effect that it had then.
 ``context.supports``, ``command.thorough`` and a run's *rules* are tested for that reason.
 """
@@ -49,9 +52,6 @@ if TYPE_CHECKING:
 def start(context: CommandContext, command: commands.StartRun) -> Result:
     """Start or join a run. If a retried parent requests a failed child again, that child is retried first."""
     existing = runs.find(context.txn, command.run_id)
-    # The cases below handle the requests of a retried parent; an ordinary start falls through to `starting.start`.
-    # `check_slot` refuses an id that belongs to another Raft group. With `fenced`, it also refuses a new id that this
-    # group has passed on to a group that was added later.
     if command.policy == REVIVE and command.parent:
         check_slot(context.txn, command.run_id, fenced=True)
         return _revive(context, existing, command)

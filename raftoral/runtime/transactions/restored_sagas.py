@@ -81,7 +81,7 @@ class RestoredSagas:
     def reason_to_withhold(self, cached: CachedRun, replay: Replay) -> str | None:
         """Return None if a run may continue, "" while probes are in flight, and else the reason to park it."""
         # `cached` is what this node keeps in memory for the run. `compensable` has the run's finished steps that have a
-        # compensation, by path.
+        # compensation, by path. We remove those that need no more look-ups.
         steps, run = replay.compensable, cached.core.run
         assert steps is not None, "the replay of a restored run collects them"
         # An operator may have changed rows before a resume, so look again after one.

@@ -287,6 +287,7 @@ class Watchdog:
                 self._charge_conversion(used_s)
                 return True
             checks = self._checks = self._checks + 1
+            # The step's CPU time is measured from its first check.
             if checks == 1:
                 self._cpu_at_first_check = self._cpu_at_last_check
             else:
