@@ -104,26 +104,43 @@ def _add_message(
     if all(each.name != name for each in file.message_type):
         message = file.message_type.add(name=name)
         for number, (key, schema) in enumerate(properties.items(), 1):
-            # `kind` is the field's one type apart from null; {} for a union. `item` is that of a list's items, or
-            # `kind`.
-            kinds = [each for each in schema.get("anyOf", [schema]) if each.get("type") != "null"]
-            kind = kinds[0] if len(kinds) == 1 else {}
-            item = kind.get("items", kind)
-            field = message.field.add(name=key, number=number, type=Field.TYPE_STRING)
-            if inner := item.get("$ref", "").rpartition("/")[2]:
-                type_name = _add_message(file, inner, schemas[inner]["properties"], schemas)
-                field.type, field.type_name = Field.TYPE_MESSAGE, type_name
-            elif item.get("type") in _SCALARS:
-                field.type = _SCALARS[item["type"]]
-            elif "enum" not in item:  # An enum stays a string. Anything else is one JSON text.
-                field.name, item = key + JSON_SUFFIX, kind
-            # `item` differs from `kind` only for a list whose items protobuf can represent.
-            field.label = Field.LABEL_OPTIONAL if item is kind else Field.LABEL_REPEATED
+            field = message.field.add(name=key, number=number)
+            _set_type(file, field, schema, schemas)
             # `optional` tells an unset field from zero. A descriptor spells that as a oneof with one member.
-            if item is kind:
+            if field.label == Field.LABEL_OPTIONAL:
                 field.proto3_optional, field.oneof_index = True, len(message.oneof_decl)
                 message.oneof_decl.add(name=f"_{field.name}")
     return f".{PACKAGE}.{name}"
+
+
+def _set_type(
+    file: FileDescriptorProto, field: Field, schema: dict[str, Any], schemas: dict[str, Any]
+) -> None:
+    """Give a field the protobuf type for its JSON ``schema``.
+
+    For example, a field ``x`` of these Python types becomes:
+
+        int | None      optional int64 x
+        list[RunView]   repeated RunView x
+        an enum         optional string x
+        list[Any]       optional string x_json
+    """
+    alternatives = [each for each in schema.get("anyOf", [schema]) if each.get("type") != "null"]
+    # A union of several types gets the empty schema, which stands for any value.
+    kind = alternatives[0] if len(alternatives) == 1 else {}
+    is_repeated = "items" in kind
+    item = kind["items"] if is_repeated else kind
+    field.type = Field.TYPE_STRING
+    if class_name := item.get("$ref", "").rpartition("/")[2]:
+        type_name = _add_message(file, class_name, schemas[class_name]["properties"], schemas)
+        field.type, field.type_name = Field.TYPE_MESSAGE, type_name
+    elif item.get("type") in _SCALARS:
+        field.type = _SCALARS[item["type"]]
+    elif "enum" not in item:
+        # The whole value is one JSON text, even if it is a list.
+        field.name += JSON_SUFFIX
+        is_repeated = False
+    field.label = Field.LABEL_REPEATED if is_repeated else Field.LABEL_OPTIONAL
 
 
 FILE: Final = _build_file()

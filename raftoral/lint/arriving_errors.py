@@ -175,14 +175,13 @@ def _only_value(names: Names, name: str) -> list[ast.AST]:
     # The name must occur twice: in its assignment, and in the use that is being read.
     if sum(isinstance(it, ast.Name) and it.id == name for it in ast.walk(function)) != 2:
         return []
-    return [
-        each.value
-        for each in own_nodes(function)
-        if isinstance(each, ast.Assign | ast.AnnAssign)
-        and each.value is not None
-        and getattr(each.targets[0] if isinstance(each, ast.Assign) else each.target, "id", "")
-        == name
-    ]
+    values: list[ast.AST] = []
+    for each in own_nodes(function):
+        if isinstance(each, ast.Assign | ast.AnnAssign) and each.value is not None:
+            target = each.targets[0] if isinstance(each, ast.Assign) else each.target
+            if isinstance(target, ast.Name) and target.id == name:
+                values.append(each.value)
+    return values
 
 
 def _may_swallow(names: Names, node: ast.AST) -> bool:
@@ -239,10 +238,7 @@ class Arrivals:
                     (it, its_use) for it, its_use in parts if it not in getattr(node, "body", ())
                 ]
             elif isinstance(node, ast.Raise) and node.exc and use is not _Use.POSSIBLE:
-                raised = names.target(getattr(node.exc, "func", node.exc))
-                # The code itself raises a subclass of `WorkflowFailed`. `project_classes` is that class with its bases.
-                if isinstance(raised, Class) and is_failure_class(names, raised):
-                    self.is_certain |= self._caught in project_classes(names, raised)
+                self._read_raise(names, node.exc)
             elif isinstance(node, ast.Call):
                 self._read_helper(names, names.target(node.func), use)
             elif isinstance(node, ast.Name | ast.Attribute):
@@ -250,6 +246,13 @@ class Arrivals:
                 own = use if use is _Use.YIELDED else _Use.POSSIBLE
                 self._read_helper(names, names.target(node), own)
             pending += parts
+
+    def _read_raise(self, names: Names, error: ast.expr) -> None:
+        """Read ``raise Declined`` or ``raise Declined(...)``. It counts only for a subclass of `WorkflowFailed`."""
+        raised = names.target(getattr(error, "func", error))
+        if isinstance(raised, Class) and is_failure_class(names, raised):
+            # `project_classes` returns a class with its bases in the project.
+            self.is_certain |= self._caught in project_classes(names, raised)
 
     def _is_caught_by(self, names: Names, target: Target) -> bool:
         """Return whether a handler for the class ``target`` would take the errors that are being followed."""
@@ -294,12 +297,13 @@ class Arrivals:
         chain = [call]
         while isinstance(inner := getattr(chain[-1].func, "value", None), ast.Call):
             chain.append(inner)
+        first = chain[-1]
         # A group of branches with `tolerate` may return their errors as results, so none is certain to leave it.
         if any(getattr(each.func, "attr", "") == "tolerate" for each in chain):
             return []
         # Other effects declare nothing, but their arguments may be steps, such as the branches of a `Parallel`.
         if effect not in ("Compute", "CallWorkflow"):
-            return [chain[-1].func, *(it for each in chain for it in (*each.args, *each.keywords))]
+            return [first.func, *(it for each in chain for it in (*each.args, *each.keywords))]
         declared = Declarations()
         for each in chain:
             declared.read(names, each, effect)
@@ -311,16 +315,25 @@ class Arrivals:
         elif (
             use is _Use.YIELDED
             and not declared.may_declare(names, self._caught)
-            and innermost_call(call) is chain[-1]
+            and innermost_call(call) is first
         ):
-            # The step certainly does not declare the class. Its author may still expect the handler to run, if the step
-            # declares a subclass, or calls a child that fails with the class.
-            below = (each for each in declared.errors if isinstance(each, Class))
-            self.subclasses += [it for it in below if self._caught in project_classes(names, it)]
-            if effect == "CallWorkflow" and len(chain[-1].args) > 1:
-                self._read_child(names, chain[-1].args[1])
+            self._read_undeclaring_step(names, first, effect, declared)
         # If the chain starts with a helper of the project, as in `payment().retry(3)`, that helper is read next.
-        return [each.func for each in chain[-1:] if isinstance(names.target(each.func), Function)]
+        return [first.func] if isinstance(names.target(first.func), Function) else []
+
+    def _read_undeclaring_step(
+        self, names: Names, call: ast.Call, effect: str, declared: Declarations
+    ) -> None:
+        """Read a step that certainly does not declare the class. ``call`` creates it.
+
+        Its author may still expect the handler to run, if the step declares a subclass, or calls a child that fails
+        with the class.
+        """
+        classes = (each for each in declared.errors if isinstance(each, Class))
+        self.subclasses += [it for it in classes if self._caught in project_classes(names, it)]
+        if effect == "CallWorkflow" and len(call.args) > 1:
+            _key, child, *_ = call.args
+            self._read_child(names, child)
 
     def _read_child(self, names: Names, given: ast.expr) -> None:
         """Add a child to `children` if it fails with the class, but the handler does not match its error.
@@ -341,9 +354,10 @@ class Arrivals:
         declared = Declarations()
         declared.read_function(names, child)
         is_declared = declared.declares(names, self._caught)
-        has_subclass = any(each not in declared.errors for each in inner.subclasses)
+        # A step of the child declares a subclass, such as `CardExpired`, and the child itself does not.
+        has_undeclared_subclass = any(each not in declared.errors for each in inner.subclasses)
         is_bare = len(child.node.decorator_list) == 1  # Another decorator may handle the error.
-        passes_error_on = inner.is_certain or inner.children or has_subclass
+        passes_error_on = inner.is_certain or inner.children or has_undeclared_subclass
         # The handler misses the child's error in two cases. Either the child declares the class, but the call gives
         # only its name, which carries no declarations. Or the child lets the error escape without declaring it.
         if is_declared or (is_bare and passes_error_on):

@@ -230,17 +230,16 @@ class Model:
                 f"{name}.{key}",
                 f"{name}.{key} {normalize(*_significant_parts(statement.value))} {auto_value}",
             )
-        # If the code says `Order(1, 2)`, swapping the first two fields changes its meaning, so their positions are
-        # hashed. A named tuple can be unpacked anywhere, so all of its positions count. For an enum none do, since the
-        # argument of `Color(1)` is a value.
-        is_tuple = any(item.endswith(".NamedTuple") for item in self._external_bases)
-        count = positional
-        if is_tuple:
-            count = len(members)
-        elif self._is_enum:
-            count = 0
-        for at, key in enumerate([*members][:count]):
+        for at, key in enumerate(self._by_position([*members], positional)):
             yield f"{name}.{key}", f"{name} {at} {key}"
+
+    def _by_position(self, fields: list[str], positional: int) -> list[str]:
+        """Return the fields whose order matters. If the code says ``Order(1, 2)``, those are the first two."""
+        # A named tuple can be unpacked anywhere.
+        if any(item.endswith(".NamedTuple") for item in self._external_bases):
+            return fields
+        # The argument of `Color(1)` is a value, and not a position.
+        return [] if self._is_enum else fields[:positional]
 
     def _declared_fields(
         self, node: ast.ClassDef
@@ -272,12 +271,7 @@ class Model:
     ) -> Member:
         """Describe one field or enum member. ``at`` is its position, and ``total`` the `TypedDict` option."""
         if self._is_enum:
-            # `auto()` gives a member of a `StrEnum` a value from its name, and any other one a value from its position.
-            if _is_enum_auto(statement.value):
-                return Member(
-                    name, name if "enum.StrEnum" in self._external_bases else f"#{at}", MEMBER
-                )
-            return Member(name, ast.unparse(statement.value or ast.Constant(None)), MEMBER)
+            return Member(name, self._enum_value(name, statement.value, at), MEMBER)
         annotation = (
             _parse_annotation(statement.annotation)
             if isinstance(statement, ast.AnnAssign)
@@ -303,6 +297,13 @@ class Model:
                 return Member(name, text, CONSTANT)
         # A name with an underscore is a private attribute in Pydantic, which no caller has to pass.
         return Member(name, text, CONSTANT if name.startswith("_") else REQUIRED)
+
+    def _enum_value(self, name: str, value: ast.expr | None, at: int) -> str:
+        """Return a text that stands for the value of the enum's member at position ``at``."""
+        if not _is_enum_auto(value):
+            return ast.unparse(value or ast.Constant(None))
+        # `auto()` gives a member of a `StrEnum` a value from its name, and any other one a value from its position.
+        return name if "enum.StrEnum" in self._external_bases else f"#{at}"
 
     def _is_constant_factory(self, factory: ast.expr, owner: Class) -> bool:
         """Return whether a default factory returns the same value each time. `raftoral.convert.layouts` must agree."""

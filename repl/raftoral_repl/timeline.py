@@ -118,7 +118,7 @@ class Timeline:
         )
         self._events: list[Any] = [*map(h.decode, history)]
         self._marks = [*map(_event_mark, self._events)]
-        self._trace, self._fault, self._problem = self._build_trace(code, history)
+        self._trace, self._problem_kind, self._problem = self._build_trace(code, history)
         # The first position at which the code reached each place. `_index` fills it.
         self._reached: dict[str, int] = {}
         # Without a trace, only the events tell which steps are activities. `_index` replaces these entries.
@@ -132,8 +132,7 @@ class Timeline:
         if self._trace is not None:
             self._index(self._trace)
         self._pending_until = {span.path: span.until for span in self._pending}
-        self._outcome_positions: dict[str, list[list[int]]] = defaultdict(lambda: [[], [], []])
-        """For each source location: the positions at which its step succeeded, failed, and was retried."""
+        self._outcome_positions = self._find_outcomes()
         self._lanes = [*islice(self._all_lanes(), LANES_MAX)]
 
     def _build_trace(self, code: Code | str, history: list[bytes]) -> tuple[Trace | None, str, str]:
@@ -201,19 +200,33 @@ class Timeline:
         return self._steps.get(path) or _Step("step", last_key(path), "")
 
     # -------------------------------------------------------------- lanes
-    def _all_lanes(self) -> Iterator[LaneView]:
-        """Yield a lane (a row of the timeline) for each step, checkpoints first. Fills ``_outcome_positions``."""
-        numbers: dict[_Step, list[int]] = defaultdict(list)
+    def _step_events(self) -> Iterator[tuple[int, Any]]:
+        """Yield the number and the event for each event that belongs in a lane."""
         for number, event in enumerate(self._events):
             if path_of(event) and not isinstance(event, h.WithoutLane):
-                step, mark = self._step(event), self._marks[number]
-                numbers[step].append(number)
-                is_outcome = mark or isinstance(event, h.WaitResolved)
-                # A step under `undo/` is a compensation, such as the refund for a charge. It has the place of the step
-                # that it undoes, and must not count for that step.
-                if is_outcome and not event.path.startswith("undo/"):
-                    outcome = _OUTCOME_MARKS.index(mark)
-                    self._outcome_positions[step.place][outcome].append(number + 1)
+                yield number, event
+
+    def _find_outcomes(self) -> dict[str, list[list[int]]]:
+        """Return, for each place, the positions at which its step has succeeded, has failed, and was retried.
+
+        For a step that was retried at position 2 and succeeded at 3, that is ``{"12:5": [[3], [], [2]]}``.
+        """
+        positions: dict[str, list[list[int]]] = defaultdict(lambda: [[] for _ in _OUTCOME_MARKS])
+        for number, event in self._step_events():
+            mark = self._marks[number]
+            # `WaitResolved` is an event that ends a step.
+            is_outcome = mark or isinstance(event, h.WaitResolved)
+            # A step under `undo/` is a compensation, such as the refund for a charge. It has the place of the step that
+            # it undoes, and must not count for that step.
+            if is_outcome and not event.path.startswith("undo/"):
+                positions[self._step(event).place][_OUTCOME_MARKS.index(mark)].append(number + 1)
+        return positions
+
+    def _all_lanes(self) -> Iterator[LaneView]:
+        """Yield a lane for each step, checkpoints first."""
+        numbers: dict[_Step, list[int]] = defaultdict(list)
+        for number, event in self._step_events():
+            numbers[self._step(event)].append(number)
         pending = {
             self._steps[span.path] for span in self._pending if span.until > len(self._events)
         }
@@ -325,22 +338,22 @@ class Timeline:
             reached=self._reached,
             failures=failures,
             problem=self._problem,
-            fault=self._fault,
+            fault=self._problem_kind,
             parts=parts,
         )
 
     def _parts(self, position: int) -> list[PartView]:
         """Return the last parts that activities remembered in the first ``position`` events."""
         events = enumerate(islice(self._events, position), 1)
-        parts = [(at, event) for at, event in events if isinstance(event, h.Remembered)]
+        parts = [(saved_at, event) for saved_at, event in events if isinstance(event, h.Remembered)]
         return [
             PartView(
-                at,
+                saved_at,
                 event.path,
                 without_digests(event.part),
                 part_text(event, self._notation, PART_WIDTH),
             )
-            for at, event in parts[-PARTS_MAX:]
+            for saved_at, event in parts[-PARTS_MAX:]
         ]
 
     def _stop(self, position: int, nearby: list[_Span], whole: bool) -> StopView:
@@ -352,16 +365,19 @@ class Timeline:
                 _Wait(span.at, span.path) for span in nearby if span.since <= position < span.until
             ]
             branches = self._branches(trace, position, waits, whole)
-        # For each place: how often its step has succeeded, failed and been retried until this position. The positions
-        # are sorted, so `bisect_right` counts them. Steps without a place, or with no outcome yet, are left out.
-        steps = {
-            place: counts
-            for place, positions in self._outcome_positions.items()
-            if any(counts := [bisect_right(each, position) for each in positions]) and place
-        }
+        steps = self._outcome_counts(position)
         title, detail = _title_and_detail(event, self._step(event).name, self._notation)
         time, mark = self._times[position - 1], self._marks[position - 1]
         return StopView(position, time, title, detail[:1_000], mark, branches, steps)
+
+    def _outcome_counts(self, position: int) -> dict[str, list[int]]:
+        """Return, for each place with an outcome up to ``position``, its numbers of successes, failures and retries."""
+        counts_by_place = {}
+        for place, outcomes in self._outcome_positions.items():
+            counts = [bisect_right(positions, position) for positions in outcomes]
+            if place and any(counts):
+                counts_by_place[place] = counts
+        return counts_by_place
 
     def _branches(
         self, trace: Trace, position: int, waits: list[_Wait], whole: bool
@@ -381,15 +397,20 @@ class Timeline:
             changed = [*_differing(stop.variables, before)] if is_main and position != 1 else []
             waiting_for = f"{self._steps[path].kind} {self._steps[path].name}" if path else ""
             place = self._source_location(trace, at)
-            # In `.rwf` code the place begins with the line. In Python it may be that of a helper's call, so the stop's
-            # own file and line are used.
-            file, line = self._workflow.file, int(place.partition(":")[0] or 0)
-            if self._places is not None:
-                file, line = file_label(stop.file, trace.code.file), stop.line
+            file, line = self._file_and_line(trace, at, place)
             branches.append(
                 BranchView(stop.frame.name, place, waiting_for, values, changed, file, line, json)
             )
         return branches
+
+    def _file_and_line(self, trace: Trace, at: int, place: str) -> tuple[str, int]:
+        """Return the source line to show for the statement ``at``, which the diagram draws at ``place``."""
+        # In a Python diagram, the place may be that of a helper's call, so take the statement's own file and line.
+        if self._places is not None:
+            stop = trace.stops[at]
+            return file_label(stop.file, trace.code.file), stop.line
+        line, _, _column = place.partition(":")
+        return self._workflow.file, int(line or 0)
 
     def _with_main_first(self, trace: Trace, position: int, waits: list[_Wait]) -> list[_Wait]:
         """Return ``waits`` with the main branch in front. It is added if it waits for no step itself."""

@@ -46,6 +46,10 @@ if TYPE_CHECKING:
     from raftoral.machines.context import CommandContext
 
 SESSION_LENGTH_MAX: Final = 40
+_BY_LANE: Final = b"w"
+"""The section of a queue's records that lists its waiting calls by lane, and then in their order."""
+_NUMBER_BYTES: Final = 8
+"""The key of a call ends with its number, in this many bytes."""
 
 
 def apply_renewal(context: CommandContext, command: commands.AskPermits) -> Result:
@@ -189,7 +193,7 @@ def _enqueue(
     # sum keeps the calls in order across such a change.
     order = bytes([priority]) + keyspace.u64(since + context.offset) + call
     context.txn.put(WAITING + call, Ticket(queue, lane, order, reports_start).encode())
-    context.txn.put(queues.section_prefix(b"w", queue) + lane + order, b"")
+    context.txn.put(queues.section_prefix(_BY_LANE, queue) + lane + order, b"")
     existing = queues.find(context.txn, queue) or Queue(queue)
     existing = existing._replace(waiting=existing.waiting + 1)
     queues.store(context, existing)
@@ -252,7 +256,8 @@ def _remove_call(context: CommandContext, session: str, number: int) -> str:
     if granted:
         context.txn.delete(GRANTED + call)
         # `suspend` has already subtracted a suspended permit.
-        queue = queue._replace(granted=queue.granted - (not ticket.is_suspended))
+        if not ticket.is_suspended:
+            queue = queue._replace(granted=queue.granted - 1)
         # The held run has kept its key blocked, so other runs may have passed those behind it; see
         # `Queue.has_bypassed`. Entries from before the feature "turns" do not set that flag.
         if ticket.is_suspended and context.supports("turns"):
@@ -265,7 +270,7 @@ def _remove_call(context: CommandContext, session: str, number: int) -> str:
             )
     else:
         context.txn.delete(WAITING + call)
-        context.txn.delete(queues.section_prefix(b"w", queue.name) + ticket.lane + ticket.order)
+        context.txn.delete(queues.section_prefix(_BY_LANE, queue.name) + ticket.lane + ticket.order)
         queue = queue._replace(waiting=queue.waiting - 1)
     queues.store(context, queue)
     grants.update_lane(context, queue, ticket.lane, delta=-1 if granted else 0)
@@ -291,7 +296,5 @@ def end_run_sessions(context: CommandContext) -> None:
 
 def _call_numbers(reader: Reader, prefix: bytes, session: str) -> list[int]:
     """Return the numbers of a session's calls under `WAITING` or `GRANTED`."""
-    return [
-        keyspace.number_of(key[-8:])
-        for key, _ in reader.scan(prefix + queues.call_key(session, 0)[:-8])
-    ]
+    of_session = prefix + queues.call_key(session, 0)[:-_NUMBER_BYTES]
+    return [keyspace.number_of(key[-_NUMBER_BYTES:]) for key, _ in reader.scan(of_session)]

@@ -88,16 +88,7 @@ def find_cut(events: Sequence[Event], options: Options, *, thorough: bool) -> Cu
     if cut := truncation.cut_for_compensations(events):
         return cut
     if not thorough:
-        # `repeated` is the path of the one step to attempt again.
-        repeated, cut_at = _failed_step(events, last)
-        # The cut is at the last event if no step has the run's error. The code has raised it, so cut where the run
-        # began to undo its steps.
-        if cut_at == len(events) - 1 and last.status == "failed":
-            cut_at = truncation.start_of_compensations(events)
-        # A step that was compensated must be done again, so the cut moves back before such steps.
-        return truncation.cut_at_position(
-            events, truncation.move_before_compensated(events, cut_at), {repeated}
-        )
+        return _cut_before_last_failure(events, last)
     # The thorough retry. A `Blame` has the positions of the causes, and of the handled failures.
     undone = truncation.compensated_steps(events)
 
@@ -109,6 +100,18 @@ def find_cut(events: Sequence[Event], options: Options, *, thorough: bool) -> Cu
 
     cut = truncation.cut_before_causes(events, blame, options)
     return cut._replace(ordinary=ordinary_events(events, cut.undone, cut.causes, cut.origin))
+
+
+def _cut_before_last_failure(events: Sequence[Event], last: RunEnded) -> Cut:
+    """Return the cut that repeats only the last step that has failed with the run's error."""
+    repeated, cut_at = _failed_step(events, last)
+    # If no step has the run's error, the code has raised it. Then cut where the run began to undo its steps.
+    is_own_error = cut_at == len(events) - 1 and last.status == "failed"
+    if is_own_error:
+        cut_at = truncation.start_of_compensations(events)
+    # A step that was compensated must be done again, so the cut moves back before such steps.
+    cut_at = truncation.move_before_compensated(events, cut_at)
+    return truncation.cut_at_position(events, cut_at, {repeated})
 
 
 def evidence_of(events: Sequence[Event]) -> Evidence:
@@ -379,19 +382,21 @@ class _History:
                 and is_related(at)
             ):
                 causes.add(at)
-            # The event is classified. The rest decides whether it counts as a fallback for earlier failures. It does
-            # not if the run was already ending: after it was stopped, or after `last` in the same branch.
-            is_cleanup = (
-                last is not None and at > last and not are_concurrent(lane, self.lanes[last])
-            )
-            if at >= until or is_cleanup:
+            # The event is classified. The rest decides whether it counts as a fallback for earlier failures.
+            if at >= until or self._is_consequence(at, last):
                 continue
-            # A timer that is no cause counts as progress too.
-            if self.has_effect(event) or (isinstance(event, TimerFired) and at not in causes):
+            is_harmless_timer = isinstance(event, TimerFired) and at not in causes
+            if self.has_effect(event) or is_harmless_timer:
                 progress.add(lane)
             elif is_failure(event) and _is_in_doubt(event) and event.path not in self._cleanup:
                 in_doubt.add(lane)
         return Blame(frozenset(causes), frozenset(handled))
+
+    def _is_consequence(self, at: int, last: int | None) -> bool:
+        """Return whether an event follows ``last``, which has ended the run, other than in a concurrent branch."""
+        return (
+            last is not None and at > last and not are_concurrent(self.lanes[at], self.lanes[last])
+        )
 
 
 def _is_in_doubt(event: StepEnd) -> bool:
@@ -407,15 +412,10 @@ def _failed_step(events: Sequence[Event], last: RunEnded) -> tuple[str, int]:
     end = len(events) - 1
     if last.status != "failed":
         return "", truncation.stop_position(events)
-    failure = _comparable_bytes(last.value)
-    for position in range(end - 1, -1, -1):
+    is_end = _equals_end(last)
+    for position in reversed(range(end)):
         event = events[position]
-        if not isinstance(event, StepEnd) or event.ok:
-            continue
-        # Skip the failures that differ from the run's error.
-        if _comparable_bytes(event.value) != failure and not _matches_encrypted(
-            event.value, last.value
-        ):
+        if not isinstance(event, StepEnd) or event.ok or not is_end(event.value):
             continue
         if isinstance(event, CallbackEnded):
             # A callback is a step that an outside system ends, with a token that it got when the step was opened. That

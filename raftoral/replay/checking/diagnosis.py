@@ -34,6 +34,10 @@ if TYPE_CHECKING:
 DIFFERENCES_MAX: Final = 8
 NAMES_MAX: Final = 3
 """How many differing values a message lists, and how many missing steps."""
+_SIMILARITY_MIN: Final = 0.7
+"""Two paths that are more alike than this suggest a rename. Equal paths have 1, and those with nothing in common 0."""
+_ARGUMENT: Final = "argument "
+"""The location of a call's positional arguments. They are shown as ``argument 1``, and not as ``[0]``."""
 
 _KINDS: Final = {
     "set": "checkpoint",
@@ -95,25 +99,42 @@ def diagnose(
     if was.path == END:
         action = f"{_VERBS.get(now.kind, 'run')} {label(now)}"
         return "goes on", f"the recorded run ended here; this code would {action} next", []
-    # The two steps have different names. If the history has the code's step later, the recorded one has moved or is
-    # gone. Otherwise the code's step is a renamed or a new one.
-    later = {step.name for step in new[1:]}
-    recorded_later = {step.name: step for step in old[1:]}
-    if now.name in recorded_later and _has_same_arguments(recorded_later[now.name], now):
-        if was.name in later:
+    return _diagnose_other_step(old, new, yielded_names, ended=ended)
+
+
+def _diagnose_other_step(
+    old: Sequence[Step], new: Sequence[Step], yielded_names: set[tuple[str, int]], *, ended: bool
+) -> tuple[str, str, list[str]]:
+    """Explain why the code yields another step than the history has.
+
+    Suppose that the history has the steps ``a b``:
+
+        the code yields   diagnosis
+        b a               a has moved
+        b                 a was removed
+        c b               a was renamed, if c resembles it
+        c a b             c was inserted
+
+    ``ended`` says that the code has run to its end, so that it yields no further steps.
+    """
+    was, now = old[0], new[0]
+    recorded = {step.name: step for step in old[1:]}.get(now.name)
+    # The history has the code's step later, so the recorded one has moved or is gone.
+    if recorded is not None and _has_same_arguments(recorded, now):
+        if was.name in {step.name for step in new[1:]}:
             return "moved", f"{label(was)} came before {label(now)}, and comes after it now", []
-        before = [step for step in old if step.position < recorded_later[now.name].position]
+        before = [step for step in old if step.position < recorded.position]
         # `CLOSED` is the end of a group of branches, which is no statement in the code.
         skipped = [
             step for step in before if step.name not in yielded_names and step.kind != CLOSED
         ]
-        return (
-            "removed",
-            f"{_describe_gone(skipped, was, ended=ended)}: the code skips to {label(now)}",
-            [],
-        )
-    may_be_renamed = was.name not in yielded_names and was.kind == now.kind
-    if may_be_renamed and was.arguments is not None and (diagnosis := _diagnose_rename(was, now)):
+        gone = _describe_gone(skipped, was, ended=ended)
+        return "removed", f"{gone}: the code skips to {label(now)}", []
+    # Unknown arguments (None) would equal any, and make every new step of this kind look like a rename.
+    may_be_renamed = (
+        was.name not in yielded_names and was.kind == now.kind and was.arguments is not None
+    )
+    if may_be_renamed and (diagnosis := _diagnose_rename(was, now)):
         return diagnosis
     return "inserted", f"{label(now)} is new here, before {label(was)}", []
 
@@ -136,8 +157,7 @@ def _diagnose_rename(was: Step, now: Step) -> tuple[str, str, list[str]] | None:
         return "renamed", f"{label(was)} is called {label(now)} now", []
     from difflib import SequenceMatcher
 
-    # The ratio is 1 for equal paths, and 0 if they have nothing in common.
-    if SequenceMatcher(None, was.path, now.path).ratio() > 0.7:
+    if SequenceMatcher(None, was.path, now.path).ratio() > _SIMILARITY_MIN:
         message = f"{label(now)} is new here; did you rename {label(was)}, and change it?"
         return "renamed", message, _differences(was, now)
     return None
@@ -256,7 +276,7 @@ def _call_differences(before: object, after: object) -> list[str]:
     """Return the differing arguments of two calls. Each is ``[activity, args, kwargs]``, or a digest if it is long."""
     match before, after:
         case [str(), list(args), dict(kwargs)], [str(), list(new_args), dict(new_kwargs)]:
-            return _truncate([*_diff("argument ", args, new_args), *_diff("", kwargs, new_kwargs)])
+            return _truncate([*_diff(_ARGUMENT, args, new_args), *_diff("", kwargs, new_kwargs)])
         case _:
             return ["the arguments are long, so only their digests were recorded"]
 
@@ -275,15 +295,12 @@ def _diff(location: str, old: object, new: object) -> Iterator[str]:
                 inner = f"{location}.{key}" if location.strip() else f"{location}{key}"
                 yield from _diff_item(inner, old, new, key)
         case [*_], [*_]:
-            old_items, new_items = list(old), list(new)
+            old_items, new_items = dict(enumerate(old)), dict(enumerate(new))
             for index in range(max(len(old_items), len(new_items))):
-                # Number arguments from 1.
                 inner = (
-                    f"{location}{index + 1}" if location == "argument " else f"{location}[{index}]"
+                    f"{location}{index + 1}" if location == _ARGUMENT else f"{location}[{index}]"
                 )
-                yield from _diff_item(
-                    inner, dict(enumerate(old_items)), dict(enumerate(new_items)), index
-                )
+                yield from _diff_item(inner, old_items, new_items, index)
         case _:
             if _tag_with_types(old) != _tag_with_types(new):
                 name = f"{location}: " if location else ""

@@ -91,25 +91,7 @@ def check_fault_tolerance(cluster: ClusterSnapshot) -> Iterator[WarningView]:
     staying = [each for each in cluster.nodes if not each.leaving]
     # A cluster of one or two nodes never has a spare. While all of them respond, that gets only a note.
     if len(staying) in (1, 2) and all(each.alive for each in staying):
-        hint = (
-            "Keep a single node's folder on a replicated volume. Three nodes survive one failure: start more with "
-            f"`raftoral start --join {staying[0].address}`"
-        )
-        # A storage-only node is the cheapest third vote.
-        if len(staying) == 2 and not any(each.storage_only for each in staying):
-            hint = (
-                "Three nodes survive one failure. The third needs its own machine, but no application: "
-                f"`raftoral start --storage-only --data FOLDER --join {staying[0].address}`, "
-                "with its own --listen and --tls"
-            )
-        yield WarningView(
-            "few_nodes",
-            "note",
-            "the cluster has one node, so it stops if that node fails"
-            if len(staying) == 1
-            else "the cluster has two nodes, and needs both of them",
-            hint,
-        )
+        yield _few_nodes_note(staying)
         return
     yield from _check_lag(cluster)
     # `_check_lag` has covered the groups with a lagging voter.
@@ -140,6 +122,29 @@ def check_fault_tolerance(cluster: ClusterSnapshot) -> Iterator[WarningView]:
             )
         problem = f"if one more node fails, {group_names(at_risk)} will have no majority"
         yield WarningView("no_spare", "warning", problem, advice)
+
+
+def _few_nodes_note(staying: Sequence[NodeView]) -> WarningView:
+    """Return the note for a cluster that has only these one or two nodes."""
+    hint = (
+        "Keep a single node's folder on a replicated volume. Three nodes survive one failure: start more with "
+        f"`raftoral start --join {staying[0].address}`"
+    )
+    # A storage-only node is the cheapest third vote.
+    if len(staying) == 2 and not any(each.storage_only for each in staying):
+        hint = (
+            "Three nodes survive one failure. The third needs its own machine, but no application: "
+            f"`raftoral start --storage-only --data FOLDER --join {staying[0].address}`, "
+            "with its own --listen and --tls"
+        )
+    return WarningView(
+        "few_nodes",
+        "note",
+        "the cluster has one node, so it stops if that node fails"
+        if len(staying) == 1
+        else "the cluster has two nodes, and needs both of them",
+        hint,
+    )
 
 
 def _check_lag(cluster: ClusterSnapshot) -> Iterator[WarningView]:
@@ -256,22 +261,25 @@ def _cut_links(cluster: ClusterSnapshot) -> list[tuple[int, int]]:
     An unreachable peer may simply be down. It is known to run if it has itself reported the same link as lost, or if a
     third node has a steady connection to it. Each pair has the lower id first, so that a link counts once.
     """
-    reports, known = (
-        reported_symptoms(cluster),
-        {node.id for node in cluster.nodes if not node.leaving},
-    )
-    # `node` cannot reach `peer`, so ask each other node, the `witness`, whose report is `seen`. If the witness is the
-    # peer itself, it must list `node` as unreachable. Any other witness must list the peer as steady.
+    reports = reported_symptoms(cluster)
+    staying = {node.id for node in cluster.nodes if not node.leaving}
+
+    def is_running(peer: int, cut_off_from: NodeView) -> bool:
+        for witness, seen in reports:
+            if witness.id == peer:
+                confirms = cut_off_from.id in seen.unreachable
+            else:
+                confirms = peer in seen.steady
+            if confirms and witness is not cut_off_from:
+                return True
+        return False
+
     return sorted(
         {
             (min(node.id, peer), max(node.id, peer))
             for node, symptoms in reports
-            for peer in known.intersection(symptoms.unreachable)
-            if any(
-                node.id in seen.unreachable if witness.id == peer else peer in seen.steady
-                for witness, seen in reports
-                if witness is not node
-            )
+            for peer in staying.intersection(symptoms.unreachable)
+            if is_running(peer, cut_off_from=node)
         }
     )
 

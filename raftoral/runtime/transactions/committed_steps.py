@@ -97,11 +97,7 @@ def of_events(
     copied, steps = _count_copied(reader, run), []
     for offset in ends:
         end: Any = decode(decrypt(events[offset]) if decrypt else events[offset])
-        path, at = end.path, times[offset] - ahead
-        # A saga that does not know whether `debit` has committed finds that out in a step `undo/debit#outcome`. The row
-        # that such a step has found is that of `debit`.
-        if path.endswith(OUTCOME):
-            path = path.removeprefix(UNDO).removesuffix(OUTCOME)
+        path, at = _path_of_row(end.path), times[offset] - ahead
         # A retry drops steps from the history, and leaves a `record` of each. If the new history may reuse the step's
         # result without another attempt, `record.answer` is the event with that result.
         record = reuse.find(reader, run.id, path) if run.retried else None
@@ -120,17 +116,13 @@ def of_events(
         # restore, a purge is possible from the step's own time on. `clock_offset` converts that time to the log's
         # clock.
         predates_restore = times[offset] + run.clock_offset < restored_at
-        # The history does not say which generation is in the row's key, so we give a range. It normally starts at the
-        # run's `key_generation`, which a retry does not change. But a retry may have given this step a new key, as
-        # after its compensation. Its record then has no `call`, and `other` is the new generation.
-        first_generation = record.other if record and not record.call else run.key_generation
         # The outcome is "done DIGEST".
         _done, _, table_digest = end.outcome.partition(" ")
         steps.append(
             Committed(
                 run_id=run.id,
                 lineage=lineage.of_run(run),
-                first_generation=first_generation,
+                first_generation=_first_generation(run, record),
                 last_generation=run.generation,
                 path=path,
                 activity="" if is_sealed else step_name(end),
@@ -143,6 +135,27 @@ def of_events(
             )
         )
     return steps
+
+
+def _path_of_row(path: str) -> str:
+    """Return the step that has written the row which the step at ``path`` reports. Usually that is the same step.
+
+    But suppose that a run must undo ``debit``, and does not know whether that has committed. It finds that out in a
+    step ``undo/debit#outcome``, whose row is that of ``debit``.
+    """
+    return path.removeprefix(UNDO).removesuffix(OUTCOME) if path.endswith(OUTCOME) else path
+
+
+def _first_generation(run: Run, record: reuse.ReusableStep | None) -> int:
+    """Return the earliest generation that a step's row may have in its key. The history does not say which it has.
+
+    ``record`` is what a retry has left of the step, if it has dropped it from the history.
+    """
+    # The retry has given the step a new key, as after its compensation. `other` is the generation in that key.
+    if record and not record.call:
+        return record.other
+    # Other steps keep their keys, and a retry does not change `key_generation`.
+    return run.key_generation
 
 
 def completed_children(

@@ -106,13 +106,7 @@ def need_of(run: runs.Run, steps: list[StandingView]) -> tuple[str, StandingView
     ``steps`` are the run's pending steps. The kind is "cancelling" if a cancelled step has yet to end, "failing" if a
     step keeps failing, and "waits" if the run waits for a signal from a person.
     """
-    # `main_step` picks a held, cancelled or failing step, else a wait for a signal, else the oldest step.
-    first = main_step(steps)
-    # A sleep that the workflow has not named has just "sleep" as the last key of its path. It may only be the timeout
-    # of a wait for an update (a request from outside), which then tells an operator more.
-    is_unnamed_sleep = first.kind == last_key(first.path) == "sleep"
-    if is_unnamed_sleep:
-        first = next((each for each in steps if each.kind == "update"), first)
+    first = _step_to_show(steps)
     # The group itself counts the runs that are paused, blocked or held, so they must not be counted here again.
     if run.status != runs.RUNNING or first.held:
         return None
@@ -124,6 +118,18 @@ def need_of(run: runs.Run, steps: list[StandingView]) -> tuple[str, StandingView
     if failing_steps(steps) or (awaited_signals(steps) and not first.unattended):
         return "failing" if first.error else "waits", first
     return None
+
+
+def _step_to_show(steps: list[StandingView]) -> StandingView:
+    """Return the pending step that tells an operator most about a run."""
+    # `main_step` picks a held, cancelled or failing step, else a wait for a signal, else the oldest step.
+    step = main_step(steps)
+    # A sleep that the workflow has not named has just "sleep" as the last key of its path. It may only be the timeout
+    # of a wait for an update (a request from outside), which then says more.
+    is_unnamed_sleep = step.kind == last_key(step.path) == "sleep"
+    if is_unnamed_sleep:
+        return next((each for each in steps if each.kind == "update"), step)
+    return step
 
 
 def held_cause(
@@ -226,16 +232,16 @@ def _where_of(cause: Cause, error: str) -> str:
     if kind == UNREAD:
         return f"workflow == {literal(workflow)}"
     equal: dict[str, Any] = {"workflow": workflow, "version": version}
-    if kind in (HELD, IN_DOUBT):
+    if kind == HELD:
+        equal |= {"held": True, "step": step}
+    elif kind == IN_DOUBT:
         equal["held"] = True
-        if kind == HELD:
-            equal["step"] = step
+    elif kind == "failed":
+        equal |= {"status": kind, "step": step, "error": error}
     else:
         equal["status"] = _STATUS_OF_CAUSE.get(kind, kind)
-        if step or kind == "failed":
+        if step:
             equal["step"] = step
-        if kind == "failed":
-            equal["error"] = error
         if kind == OVERDUE:
             equal["overdue"] = True
     where = " and ".join(f"{name} == {literal(value)}" for name, value in equal.items())

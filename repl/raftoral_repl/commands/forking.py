@@ -23,9 +23,7 @@ from typing import TYPE_CHECKING
 
 from raftoral.errors import UsageError
 from raftoral.replay import history as h
-from raftoral.replay.waits import (
-    ComputeWait,
-)
+from raftoral.replay.waits import ComputeWait
 from raftoral_repl import output
 from raftoral_repl.commands.calling import call_activity
 from raftoral_repl.forks.builder import ForkBuilder
@@ -64,18 +62,7 @@ def _apply_change(
     """
     run, old = session.run, session.run.root
     trace = old.at(route).trace
-    # The debugger has given up on this replay, as for an endless loop.
-    if trace.problem and not trace.diverges:
-        raise UsageError(f"cannot fork this run: {trace.problem[0]}")
-    # The replay has diverged before the cut, so the code cannot get there.
-    if cut > trace.stops[-1].position:
-        raise UsageError(divergence_advice(session, trace))
-    target = old.at(route)
-    may_restart = target.has_completed or target.has_continued
-    # Nothing can follow the last event of a generation, except the start of the next one, if that does not exist yet.
-    starts_next_generation = restarts and may_restart and NEXT not in target.children
-    if isinstance(trace.events[cut - 1], h.GenerationEnd) and not starts_next_generation:
-        raise UsageError("the run has already ended; go back to an earlier event to fork it")
+    _check_can_change(session, old.at(route), cut, restarts=restarts)
     change = " ".join(change.split())
     with closing(ForkBuilder(base or old, cut, route, **session.lookups)) as builder:
         action(builder)
@@ -92,13 +79,33 @@ def _apply_change(
     if new.is_local:
         go_to_end(session, new, run.route if extends else route)
     else:
-        trace = dict(new.tree()).get(route, new).trace
-        # Go to the stop of the first event after the cut, or to the last stop if there is no such event.
-        at = [*trace.event_stops, len(trace.stops) - 1][min(cut, len(trace.event_stops))]
-        session.switch(new, at, route)
+        _go_to_cut(session, new, route, cut)
         # Keep the command's name, such as "edit", until the user moves; see `follows_change`.
         session.last_change = change.partition(" ")[0]
     return not extends
+
+
+def _check_can_change(session: Session, target: History, cut: int, *, restarts: bool) -> None:
+    """Raise `UsageError` unless a run can go on after its first ``cut`` events."""
+    trace = target.trace
+    # The debugger has given up on this replay, as for an endless loop.
+    if trace.problem and not trace.diverges:
+        raise UsageError(f"cannot fork this run: {trace.problem[0]}")
+    # The replay has diverged before the cut, so the code cannot get there.
+    if cut > trace.stops[-1].position:
+        raise UsageError(divergence_advice(session, trace))
+    may_restart = target.has_completed or target.has_continued
+    # Nothing can follow the last event of a generation, except the start of the next one, if that does not exist yet.
+    starts_next_generation = restarts and may_restart and NEXT not in target.children
+    if isinstance(trace.events[cut - 1], h.GenerationEnd) and not starts_next_generation:
+        raise UsageError("the run has already ended; go back to an earlier event to fork it")
+
+
+def _go_to_cut(session: Session, top: History, route: Route, cut: int) -> None:
+    """Go to the stop of the first event after the cut, or to the last stop if there is no such event."""
+    trace = dict(top.tree()).get(route, top).trace
+    has_later_event = cut < len(trace.event_stops)
+    session.switch(top, trace.event_stops[cut] if has_later_event else len(trace.stops) - 1, route)
 
 
 def divergence_advice(session: Session, trace: Trace) -> str:
@@ -200,7 +207,9 @@ def change_point(session: Session, *, is_message: bool = False) -> tuple[Route, 
 def follows_change(session: Session, *, is_message: bool) -> bool:
     """Return whether the user has not moved since the last change. For a message, an `edit` does not count."""
     # `last_change` is the name of the command that made the change, and is empty once the user has moved.
-    return session.last_change not in ("", "edit" if is_message else "")
+    if is_message and session.last_change == "edit":
+        return False
+    return session.last_change != ""
 
 
 def pending_nearest_first(session: Session) -> list[PendingStep]:
@@ -225,18 +234,17 @@ def end_position(step: PendingStep) -> tuple[Route, int]:
 
 def call_allowed_activities(session: Session) -> Output:
     """Call the pending activities that `mock ... real` has allowed."""
-    while step := next(
-        (
-            each
-            for each in pending_nearest_first(session)
-            if isinstance(each.wait, ComputeWait)
-            and each.name in session.allowed_activities
-            # A step that keeps failing is left pending, or this loop might never end.
-            and each.wait.attempt <= FAILURES_MAX
-            and not each.history.controls.is_stopped
-        ),
-        None,
-    ):
+
+    def is_allowed(step: PendingStep) -> bool:
+        return (
+            isinstance(step.wait, ComputeWait)
+            and step.name in session.allowed_activities
+            # A step that keeps failing is left pending, or the loop below might never end.
+            and step.wait.attempt <= FAILURES_MAX
+            and not step.history.controls.is_stopped
+        )
+
+    while step := next(filter(is_allowed, pending_nearest_first(session)), None):
         outcome = yield from call_activity(session, step)
         _apply_change(
             session, *end_position(step), f"real {step.wait.path}", result_action(step, outcome)

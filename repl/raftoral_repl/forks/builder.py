@@ -75,28 +75,8 @@ class ForkBuilder:
         self._base, target = base, base.at(route)
         is_end = cut == len(target.times)
         clock = base.clock if is_end else target.times[cut - 1]
-        # Events are numbered across the whole tree, and the fork continues after the highest number.
-        sequence = max(_last_event_number(each) for _, each in base.tree())
-        # The seed depends only on the cut, so the same fork gets the same random numbers. A new local run has one
-        # event, and so the seed 0.
-        rng = Random(cut - 1 if base.is_local else cut)  # noqa: S311 - forks must be reproducible
-        mocks, silent = {**base.mocks}, base.silent_since
-        # A recorded history does not say when an attempt started, so its timeout counts from `silent_since`: the time
-        # at which the user first advanced the clock. A fork from before that time has not been advanced yet.
-        silent = silent if silent is not None and silent <= clock else None
-        # `base.now` is the cluster's time when a live run was read. A fork that starts in the past does not jump to it.
-        now = base.now if is_end or clock >= base.now else 0
-        self._shared = SharedState(
-            clock,
-            sequence,
-            rng,
-            mocks,
-            base.is_local,
-            silent,
-            now,
-            find,
-            choose,
-            activity,
+        self._shared = _state_at(
+            base, cut, clock, is_end=is_end, find=find, choose=choose, activity=activity
         )
         # `cut_of` says how many events each run of the tree keeps. A fork at the end keeps them all.
         cut_of = (lambda each: len(each.times)) if is_end else cut_points(base, route, cut, clock)
@@ -209,7 +189,7 @@ class ForkBuilder:
         is_paused = any(not r.has_ended and r.controls.is_stopped for r in self._top.tree())
         needs_user = is_paused or not all(_passes_by_itself(*each) for each in decisions)
         if first:
-            return first.queue[0].time - 1
+            return _time_of(first) - 1
         # 0 is in the past, so the clock stands still. `DUE_MAX` is the latest possible time.
         return 0 if needs_user else h.DUE_MAX
 
@@ -229,13 +209,11 @@ class ForkBuilder:
             return True
         recorded_next, decisions = self._candidates(recorded=until is None)
         first = min(recorded_next, key=_recorded_order, default=None)
-        # A recorded event that is due comes before new decisions, which keeps the recorded order. Three decisions do
-        # not wait for it: taking a message from the mailbox, one about a child, and a delivery between two runs.
-        is_due = first is not None and first.queue[0].time <= self._shared.clock
+        # A recorded event that is due comes before most new decisions, which keeps the recorded order.
+        is_due = first is not None and _time_of(first) <= self._shared.clock
         for run, wait, decision in decisions:
-            takes_message = getattr(decision, "takes", False)
-            is_urgent = takes_message or wait.path in run.children or isinstance(decision, Deliver)
-            if (not is_due or is_urgent) and run.apply_decision(wait, decision):
+            may_go_first = not is_due or _is_urgent(run, wait, decision)
+            if may_go_first and run.apply_decision(wait, decision):
                 return True
         # Nothing is left to decide now. Jump to the next due time within the limit, or else reuse the next recorded
         # event.
@@ -260,6 +238,42 @@ class ForkBuilder:
         return [at for at in (*times, self._top.newest.next_alarm()) if at and at != NEVER]
 
 
+def _state_at(
+    base: History,
+    cut: int,
+    clock: int,
+    *,
+    is_end: bool,
+    find: Find | None,
+    choose: Choose | None,
+    activity: FindActivity | None,
+) -> SharedState:
+    """Return what the runs of a fork share, when it starts at the time ``clock``. With ``is_end``, no event is cut."""
+    # Events are numbered across the whole tree, and the fork continues after the highest number.
+    sequence = max(_last_event_number(each) for _, each in base.tree())
+    # The seed depends only on the cut, so the same fork gets the same random numbers. A new local run has one
+    # event, and so the seed 0.
+    rng = Random(cut - 1 if base.is_local else cut)  # noqa: S311 - forks must be reproducible
+    mocks, silent = {**base.mocks}, base.silent_since
+    # A recorded history does not say when an attempt started, so its timeout counts from `silent_since`: the time
+    # at which the user first advanced the clock. A fork from before that time has not been advanced yet.
+    silent = silent if silent is not None and silent <= clock else None
+    # `base.now` is the cluster's time when a live run was read. A fork that starts in the past does not jump to it.
+    now = base.now if is_end or clock >= base.now else 0
+    return SharedState(
+        clock,
+        sequence,
+        rng,
+        mocks,
+        base.is_local,
+        silent,
+        now,
+        find,
+        choose,
+        activity,
+    )
+
+
 def cut_points(top: History, route: Route, cut: int, clock: int) -> Callable[[History], int]:
     """Return a function that gives each run's event count at the fork point.
 
@@ -270,18 +284,7 @@ def cut_points(top: History, route: Route, cut: int, clock: int) -> Callable[[Hi
     fixed = {top.at(route): cut}
     for depth, path in enumerate(route):
         ancestor = top.at(route[:depth])
-        positions = [at for at, event in enumerate(ancestor.trace.events) if path_of(event) == path]
-        if positions:
-            # The ancestor keeps its events until `clock`, within two bounds: it must have requested the child, and must
-            # neither have seen the child's end nor have ended itself.
-            requested_at, *ended_at = positions
-            before_own_end = len(ancestor.times) - (1 if ancestor.has_ended else 0)
-            at_most = ended_at[0] if ended_at else before_own_end
-            until_clock = bisect_right(ancestor.times, clock)
-            fixed[ancestor] = max(requested_at + 1, min(at_most, until_clock))
-        else:
-            # No step has this path, so it leads to the next generation. The earlier one stays whole.
-            fixed[ancestor] = len(ancestor.times)
+        fixed[ancestor] = _ancestor_cut(ancestor, path, clock)
     target = top.at(route)
 
     def cut_of(history: History) -> int:
@@ -296,13 +299,25 @@ def cut_points(top: History, route: Route, cut: int, clock: int) -> Callable[[Hi
         # Events from a cluster were numbered separately for each run, so the comparison above may drop too many. Keep
         # at least those from before `clock`.
         if not top.is_local:
-            count = min(
-                max(count, bisect_left(history.times, clock)), bisect_right(history.times, clock)
-            )
+            count = max(count, bisect_left(history.times, clock))
         # Every run keeps its first event, which starts it.
         return max(1, count)
 
     return cut_of
+
+
+def _ancestor_cut(ancestor: History, path: str, clock: int) -> int:
+    """Return how many events a run keeps, so that at ``clock`` it is still waiting for its child at ``path``."""
+    positions = [at for at, event in enumerate(ancestor.trace.events) if path_of(event) == path]
+    # No step has this path, so it leads to the next generation. The earlier one stays whole.
+    if not positions:
+        return len(ancestor.times)
+    # The ancestor keeps its events until `clock`, within two bounds: it must have requested the child, and must neither
+    # have seen the child's end nor have ended itself.
+    requested_at, *ended_at = positions
+    before_own_end = len(ancestor.times) - (1 if ancestor.has_ended else 0)
+    at_most = ended_at[0] if ended_at else before_own_end
+    return max(requested_at + 1, min(at_most, bisect_right(ancestor.times, clock)))
 
 
 def _last_event_number(history: History) -> int:
@@ -318,6 +333,20 @@ def _passes_by_itself(run: ForkRun, wait: Wait, decision: object) -> bool:
     # A timer, an activity such as one that waits for its retry, a step on another run, or a child. A wait for a signal
     # does not count even if it has a timeout, or the user would get no chance to send the signal.
     return isinstance(wait, TimerWait | ComputeWait | AskWait) or wait.path in run.children
+
+
+def _is_urgent(run: ForkRun, wait: Wait, decision: object) -> bool:
+    """Return whether a decision comes even before a recorded event that is due.
+
+    Three do: taking a message from the mailbox, a decision about a child, and a delivery between two runs.
+    """
+    takes_message = getattr(decision, "takes", False)
+    return takes_message or wait.path in run.children or isinstance(decision, Deliver)
+
+
+def _time_of(candidate: Candidate) -> int:
+    """Return the time of a candidate's next recorded event, the head of its queue."""
+    return candidate.queue[0].time
 
 
 def _recorded_order(candidate: Candidate) -> tuple[int, int, bool]:

@@ -48,7 +48,6 @@ from raftoral.errors import (
 from raftoral.replay.effects.repetition import Repetition
 from raftoral.runtime.base.logs import escape_record
 from raftoral.runtime.execution.remote import contract_checks, protocol
-from raftoral.runtime.execution.remote.protocol import POOLS
 from raftoral.runtime.execution.remote.taken import TakenJob
 from raftoral.system.loggers import OwnLogger
 
@@ -100,7 +99,7 @@ class Link:
         self._send_buffer = protocol.SendBuffer()
         self._unacknowledged: deque[tuple[str, str] | None] = deque()
         """An entry for each report that is queued or in flight: (run, step) if it has finished work, else None."""
-        self._known: defaultdict[int, dict[str, bytes]] = defaultdict(dict)
+        self._early_parts: defaultdict[int, dict[str, bytes]] = defaultdict(dict)
         """By job, the results that earlier attempts have saved (its *parts*). They arrive before the job itself."""
         self._with_items: dict[TakenJob, None] = {}
         """The jobs that have buffered items for their runs' streams."""
@@ -310,14 +309,14 @@ class Link:
             # This taker has no such job. `Known` brings a part for one that is about to start, and `Run` starts it. Any
             # other order is about a job that has exited or was returned unstarted, and is ignored.
             elif isinstance(order, protocol.Known):
-                self._known[order.job][order.part] = order.event
+                self._early_parts[order.job][order.part] = order.event
             elif isinstance(order, protocol.Run):
                 self._start(order, permits.get(order.job, math.inf))
         return news.has_orders
 
     def _start(self, order: protocol.Run, permitted_until: float) -> None:
         """Start the job of an order. Its permit lasts until ``permitted_until``."""
-        taker, known = self.taker, self._known.pop(order.job, {})
+        taker, known = self.taker, self._early_parts.pop(order.job, {})
         activity = taker.activities[order.request.activity]
         # This taker is stopping, or the job's permit has expired on the way. Return the job unstarted.
         if taker.is_draining or self.clock() >= permitted_until:
@@ -330,10 +329,10 @@ class Link:
         if not order.is_probe:
             taker.running[job.pool] += 1
             # The job now counts as running, so its pool needs one reserved slot less.
-            outside, in_process = (
-                max(0, self.reserved[pool] - (1 if pool == job.pool else 0)) for pool in POOLS
-            )
-            self.reserved = outside, in_process
+            reserved = [*self.reserved]
+            reserved[job.pool] = max(0, reserved[job.pool] - 1)
+            ordinary, in_subprocess = reserved
+            self.reserved = ordinary, in_subprocess
 
     # -------------------------------------------------------------- requests
     async def _run(self) -> None:
@@ -395,8 +394,8 @@ class Link:
             "draining" if self.taker.is_draining else "open"
         )
         is_idle = not self.jobs and self.loop.time() - self._used_at > self.taker.idle_s
-        # Close the session only when nothing more is to be sent or expected.
-        if (self.is_leaving or is_idle) and not (self._send_buffer.size or has_orders or any(take)):
+        has_more_to_exchange = self._send_buffer.size or has_orders or any(take)
+        if (self.is_leaving or is_idle) and not has_more_to_exchange:
             state = "closed"
         # An exchange is worth a request if it delivers reports, asks for jobs, fetches orders, or changes the state.
         if reports or any(take) or has_orders or state != last_state:
