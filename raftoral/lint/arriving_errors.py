@@ -205,7 +205,7 @@ class Arrivals:
         """``parents`` are the functions whose reading has led here. A child among them is not read again."""
         self._caught, self._parents = caught, parents
         self._shares_helpers = not parents
-        """Whether to get a helper's result from `_arrivals_of_helper`, which caches it for all that use the helper."""
+        """Whether a helper's result comes from the cache. `_arrivals_of_helper` says why nested reads skip it."""
         self._seen = {(names.function, use) for use in _Use}
         """Each (function, use) that has been read. It starts with the current function, in case that calls itself."""
         self.is_declared = False

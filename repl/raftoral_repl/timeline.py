@@ -3,7 +3,8 @@
 The timeline has one *stop* (the displayed state) after each event, and one *lane* (a row) for each step. A
 ``place`` is a source location, ``line:column``. An event's *mark* is "failed", "retry" or empty.
 
-If the code is unavailable, the view still has events and lanes, but no source locations or variables.
+A stop shows the run's concurrent *branches*, each with its statement and variables. The *main* branch is the workflow's
+own function. If the code is unavailable, the view still has events and lanes, but no places or variables.
 
 Three kinds of numbers occur. An event's ``number`` is its index in the history. A ``position`` counts events, so
 event 0 leads to position 1. And ``at`` is an index into ``trace.stops``, which are finer than the timeline's stops:

@@ -15,7 +15,11 @@ session. The group's clock can jump, so it never ends one. `raftoral.runtime.que
 `apply_renewal` receives a call's request, and `_enqueue` stores its `Ticket` in a *lane*: the calls of a queue that
 share a *key*, such as a customer. `grants` gives it the permit. `_report_start` counts it for the queue's rate, and
 `_remove_call` releases it. After each change, `grants.update_lane` corrects the *ready index*, which has the next call
-of each lane that is below its limits.
+of each lane that is below its limits. Its ``delta`` is the change in the number of permits that the lane holds.
+
+A *rate*, such as 100 calls a minute, may apply to the whole queue or to each key. A call starts some time after it gets
+its permit, so its node reports the start. Until then the ticket has ``awaits_start``, and also ``reserves_key`` if the
+rate of its key waits for that report.
 
 ``context.supports(feature)`` is false for a log entry from before the cluster had that feature. Such an entry must have
 the effect that it had then, or replicas would differ.
@@ -258,8 +262,8 @@ def _remove_call(context: CommandContext, session: str, number: int) -> str:
         # `suspend` has already subtracted a suspended permit.
         if not ticket.is_suspended:
             queue = queue._replace(granted=queue.granted - 1)
-        # The held run has kept its key blocked, so other runs may have passed those behind it; see
-        # `Queue.has_bypassed`. Entries from before the feature "turns" do not set that flag.
+        # While this run was held, later runs may have passed those with its key. If one of them now waits for a run
+        # that it has passed, they deadlock. `has_bypassed` makes the leader check for that.
         if ticket.is_suspended and context.supports("turns"):
             queue = queue._replace(has_bypassed=True)
         if ticket.awaits_start:  # It may have started without a report, as when its node died.

@@ -202,6 +202,7 @@ def _child_changes(was: ChildCall, now: ChildCall) -> Iterator[str]:
         yield "waited for its child, and only starts it now"
     elif was.detached and not now.detached:
         yield "only started its child, and waits for it now"
+    # The close policy says what happens to the child if its parent stops waiting for it.
     elif was.close != now.close:
         yield f"had the close policy `{was.close}`, and has `{now.close}` now"
     if was.cleanup != now.cleanup:

@@ -13,6 +13,9 @@ that was stopped less than a minute ago.
 A group's *spare* is the number of voters that it can still lose: 1 if all three respond, and 0 if two do. A voter
 *lags* if it responds but does not catch up, so it could not stand in for another. A *storage-only* node votes, but has
 no application, and so executes no runs.
+
+Each node reports what it observes, its *symptoms*. They list the peers that have been ``unreachable`` for a while, the
+``steady`` ones that were connected all that time, and the ``unstable`` ones whose connections keep dropping.
 """
 
 from __future__ import annotations

@@ -241,6 +241,7 @@ def call_allowed_activities(session: Session) -> Output:
             and step.name in session.allowed_activities
             # A step that keeps failing is left pending, or the loop below might never end.
             and step.wait.attempt <= FAILURES_MAX
+            # A paused or delayed run starts no steps.
             and not step.history.controls.is_stopped
         )
 

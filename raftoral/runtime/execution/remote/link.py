@@ -95,7 +95,7 @@ class Link:
         self._news = protocol.News(
             serial=0, orders=[], has_orders=False, backlog=[(0, 0), (0, 0)], permits=[]
         )
-        """The owner's latest response, without its orders."""
+        """The owner's latest response, without its orders. Its ``backlog`` has the waiting jobs of each pool."""
         self._send_buffer = protocol.SendBuffer()
         self._unacknowledged: deque[tuple[str, str] | None] = deque()
         """An entry for each report that is queued or in flight: (run, step) if it has finished work, else None."""
