@@ -162,6 +162,14 @@ def describe_opened(session: Session) -> Iterator[Line | str]:
 
 def describe_unknown(session: Session) -> Iterator[Line]:
     """Yield why a node may act differently from the current history."""
+    reasons = _reasons_to_doubt(session)
+    yield from (Line(f"cannot know what the node would do: {each}", "note") for each in reasons)
+    yield from _describe_broken_files(session)
+    yield from _describe_mismatches(session)
+
+
+def _reasons_to_doubt(session: Session) -> list[str]:
+    """Return what the debugger cannot know or does not imitate: the cluster's state, queues, and a history's limit."""
     run, reasons = session.run, []
     recorded = run.histories[0]
     is_live_on_cluster = run.attached and not recorded.has_ended
@@ -181,14 +189,15 @@ def describe_unknown(session: Session) -> Iterator[Line]:
             "the history is near or at its limit; a node may reach that at another step, and terminates the "
             "run at twice the limit"
         )
-    yield from (Line(f"cannot know what the node would do: {each}", "note") for each in reasons)
+    return reasons
+
+
+def _describe_broken_files(session: Session) -> Iterator[Line]:
+    """Yield an error for each other source file that does not load, if it may have the code of a missing child."""
     broken = [each for each in session.sources.other_drafts if each.problem and not each.codes]
-    # A file that does not load matters only if a child could not be run: that child's code may be in the file.
-    if broken and any(_lacks_child(each) for _, each in run.root.tree()):
-        yield from (
-            Line(f"the workflows of {e.path} cannot run: {e.problem}", "error") for e in broken
-        )
-    yield from _describe_mismatches(session)
+    if broken and any(_lacks_child(each) for _, each in session.run.root.tree()):
+        for draft in broken:
+            yield Line(f"the workflows of {draft.path} cannot run: {draft.problem}", "error")
 
 
 def _lacks_child(history: History) -> bool:
@@ -212,15 +221,7 @@ def describe_stop(session: Session, before: Stop | None = None) -> Iterator[Line
         for number, point in session.hit:
             message = point.hits(trace)[session.at]
             yield Line(f"{point.kind} {number}, {point}{message and ': '}{message}", "note")
-    child = "/".join(strip_restarts(session.run.route))
-    generation = session.run.current.started.generation
-    labels = [f"child {child}"] if child else []
-    # Show the generation only if the user has gone past a continue-as-new to get here.
-    if NEXT in session.run.route and generation > 0:
-        labels.append(f"generation {generation}")
-    yield Line(
-        f"> {format_location(stop)}" + (f" ({', '.join(labels)})" if labels else ""), "place"
-    )
+    yield Line(f"> {format_location(stop)}{_format_descent(session)}", "place")
     yield Line(f"  {format_statement(trace, stop)}", "source")
     if before is not None:
         yield from describe_changes(before.variables, stop.variables)
@@ -237,6 +238,17 @@ def describe_stop(session: Session, before: Stop | None = None) -> Iterator[Line
             )
     elif stop.kind == "end":
         yield from describe_ending(session.run.current)
+
+
+def _format_descent(session: Session) -> str:
+    """Format where the user is below the top-level run, such as `` (child pay, generation 2)``; "" at the top."""
+    child = "/".join(strip_restarts(session.run.route))
+    generation = session.run.current.started.generation
+    labels = [f"child {child}"] if child else []
+    # Show the generation only if the user has gone past a continue-as-new to get here.
+    if NEXT in session.run.route and generation > 0:
+        labels.append(f"generation {generation}")
+    return f" ({', '.join(labels)})" if labels else ""
 
 
 def describe_ending(history: History) -> Iterator[Line]:

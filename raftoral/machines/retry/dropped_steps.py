@@ -83,25 +83,33 @@ def record_pins(context: CommandContext, run: Run, events: Sequence[Event], cut:
     ``cut`` is the retry's plan. It names the steps to pin, the clean-up steps, and the positions of the ``events``
     that caused the run's end.
     """
-    txn = context.txn
-    # A failed compensation that is no longer pinned is attempted again, so its recorded failure is removed.
     for path in sorted(failed_compensations(events) - {*cut.pinned}):
-        if reuse.has_pin(txn, run, path):
-            txn.delete(keyspace.pinned_step_key(run.id, path))
-            if record := reuse.find(txn, run.id, path):
-                reuse.put(context, run, path, record._replace(answer=b""))
+        _unpin_compensation(context, run, path)
     # The retry repeats the clean-up steps and the steps that caused the run's end, even if an earlier retry has pinned
     # them.
-    repeated = {*cut.cleanup, *(path_of(events[at]) for at in cut.causes)}
-    for path in sorted(repeated):
-        txn.delete(keyspace.pinned_step_key(run.id, path))
-        # The step runs again, so the pinned ends of its compensation and of its saga's check no longer apply.
-        for saga_step in f"{UNDO}{path}", f"{UNDO}{path}{OUTCOME}":
-            if reuse.has_pin(txn, run, saga_step):
-                txn.delete(keyspace.pinned_step_key(run.id, saga_step))
-                txn.delete(keyspace.dropped_step_key(run.id, saga_step))
+    for path in sorted({*cut.cleanup, *(path_of(events[at]) for at in cut.causes)}):
+        _unpin_step(context, run, path)
     for path in sorted(cut.pinned):
-        txn.put(keyspace.pinned_step_key(run.id, path), b"")
+        context.txn.put(keyspace.pinned_step_key(run.id, path), b"")
+
+
+def _unpin_compensation(context: CommandContext, run: Run, path: str) -> None:
+    """Let a failed compensation that an earlier retry has pinned be attempted again, by removing its stored failure."""
+    txn = context.txn
+    if reuse.has_pin(txn, run, path):
+        txn.delete(keyspace.pinned_step_key(run.id, path))
+        if record := reuse.find(txn, run.id, path):
+            reuse.put(context, run, path, record._replace(answer=b""))
+
+
+def _unpin_step(context: CommandContext, run: Run, path: str) -> None:
+    """Let a step run again. The pinned ends of its compensation and of its saga's check then no longer apply."""
+    txn = context.txn
+    txn.delete(keyspace.pinned_step_key(run.id, path))
+    for saga_step in f"{UNDO}{path}", f"{UNDO}{path}{OUTCOME}":
+        if reuse.has_pin(txn, run, saga_step):
+            txn.delete(keyspace.pinned_step_key(run.id, saga_step))
+            txn.delete(keyspace.dropped_step_key(run.id, saga_step))
 
 
 def store_parts(

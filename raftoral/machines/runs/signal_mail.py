@@ -64,16 +64,8 @@ def signal(context: CommandContext, command: commands.Signal) -> Result:
         raise hub_error(run.id)
     signal_id = known_id(context, run.id, command.signal_id)
     seen = SIGNAL.find(context.txn, run.id, signal_id)
-    # A duplicate. Its sender may have missed the first response, and must still hear if the signal came too late.
     if seen is not None:
-        mail.check_name(run, SIGNAL, command.signal_id, seen, command.name)
-        if is_late(context.txn, run, signal_id):
-            raise Refused("run_ended", late_message(run.id, command.name))
-        return (
-            ok_result(*results.Signaled("seen", AFTER_TIMER))
-            if seen.after_timer and run.live
-            else ok_result("seen")
-        )
+        return _result_for_duplicate(context, run, command, signal_id, seen)
     seen = MessageRecord(command.name, number=0, sent_at=command.sent_at)
     # The signal comes from an outbox, and counts as sent when its row was written.
     if command.written_at:
@@ -95,6 +87,22 @@ def signal(context: CommandContext, command: commands.Signal) -> Result:
         ok_result(*results.Signaled("delivered", AFTER_TIMER))
         if seen.after_timer
         else ok_result("delivered")
+    )
+
+
+def _result_for_duplicate(
+    context: CommandContext, run: Run, command: commands.Signal, signal_id: str, seen: MessageRecord
+) -> Result:
+    """Respond to a signal that the run already knows as ``signal_id``.
+
+    Its sender may have missed the first response, and must still hear if the signal came too late.
+    """
+    mail.check_name(run, SIGNAL, command.signal_id, seen, command.name)
+    if is_late(context.txn, run, signal_id):
+        raise Refused("run_ended", late_message(run.id, command.name))
+    may_yet_be_late = seen.after_timer and run.live
+    return (
+        ok_result(*results.Signaled("seen", AFTER_TIMER)) if may_yet_be_late else ok_result("seen")
     )
 
 
@@ -146,13 +154,14 @@ def forget_read_signals(txn: Transaction, run: Run) -> None:
     }
     for key, data in [*txn.scan(prefix)]:
         seen = MessageRecord(*unpack_record(data))
+        encoded_id = key.removeprefix(prefix)
         # `last_read` has only the signals that the last history has read. In a run that restarts, any other signal was
         # read by an earlier history, or is unread. Either way it keeps its id.
-        if (seen.with_start or run.restartable) and key[len(prefix) :].decode() not in last_read:
+        if (seen.with_start or run.restartable) and encoded_id.decode() not in last_read:
             continue
         is_unread = txn.get(SIGNAL.mail_key(run_id, seen.name, seen.number)) is not None
         # Unread and set-aside signals pass to the new run, and keep their ids.
-        if not is_unread and txn.get(mail.aside_prefix(run_id) + key[len(prefix) :]) is None:
+        if not is_unread and txn.get(mail.aside_prefix(run_id) + encoded_id) is None:
             txn.delete(key)
 
 

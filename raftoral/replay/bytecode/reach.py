@@ -156,24 +156,8 @@ class _Search:
 
     def _add_code(self, scope: Scope) -> None:
         """Collect the waits that some code creates, and follow the names that it uses and the functions inside it."""
-        names: list[str] = []
         self.has_raise |= _has_own_raise(scope)
-        for each in scope.function.instructions_after(scope.start):
-            if type(each.argval) is CodeType:
-                self._add_code(Scope(each.argval, scope.globals, {}, outer=scope))
-            elif each.opname == "IMPORT_NAME":
-                self._add_import(each.argval)
-            elif each.opname == "MATCH_CLASS":
-                names.append("__dict__")  # A class pattern reads attributes, as reflection does.
-            elif each.opcode in dis.hasname:
-                names.append(each.argval)
-        # `getattr(self, "kind", None)` spells its name out, and so reaches no other member.
-        for name in _spelled_lookups(scope):
-            if (
-                "getattr" in names
-            ):  # The compiler may copy a call, but not the load of its function.
-                names.remove("getattr")
-            names.append(name)
+        names = self._scan_instructions(scope)
         self._names.update(names)
         if not _LOADERS.isdisjoint(names):
             self.inlets.update(ANY_WAIT)
@@ -188,6 +172,26 @@ class _Search:
             # As in `map(ReceiveSignal, names)`, the class is passed on, and other code may call it with any name.
             if len(created) < mentions:
                 self.inlets.update(ANY_WAIT)
+
+    def _scan_instructions(self, scope: Scope) -> list[str]:
+        """Follow the inner functions and the imports of some code, and return a name for each use of one."""
+        names: list[str] = []
+        for each in scope.function.instructions_after(scope.start):
+            if type(each.argval) is CodeType:
+                self._add_code(Scope(each.argval, scope.globals, {}, outer=scope))
+            elif each.opname == "IMPORT_NAME":
+                self._add_import(each.argval)
+            elif each.opname == "MATCH_CLASS":
+                names.append("__dict__")  # A class pattern reads attributes, as reflection does.
+            elif each.opcode in dis.hasname:
+                names.append(each.argval)
+        # `getattr(self, "kind", None)` spells its name out. It counts as a use of `kind`, and not as reflection.
+        for name in _spelled_lookups(scope):
+            # The compiler may copy a call without the load of its function, so there may be more calls than loads.
+            if "getattr" in names:
+                names.remove("getattr")
+            names.append(name)
+        return names
 
     def _add_import(self, name: str) -> None:
         """Follow an import statement inside a function. `import shop.steps` gives the package ``shop``."""

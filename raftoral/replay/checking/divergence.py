@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 from pathlib import PurePath
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.errors import NonDeterminismError
 from raftoral.replay.calls.packing import UnreadableValue
@@ -36,7 +36,7 @@ from raftoral.replay.interpreter import advance
 from raftoral.replay.recorded_calls import ChangedCall
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     from raftoral.ids import RunId
     from raftoral.replay.scheduler import Begin
@@ -136,26 +136,13 @@ def compare(
     branches = branches_of(recorded, yielded)
     recorded_by_branch = steps_by_branch(recorded, branches)
     yielded_by_branch = steps_by_branch(yielded, branches)
-    # For each branch that differs: its first recorded step that the code does not repeat, the branch, and that step's
-    # index there.
-    mismatches = [
-        (recorded_by_branch[branch][index], branch, index)
-        for branch in branches
-        if (index := _first_difference(recorded_by_branch[branch], yielded_by_branch[branch]))
-        is not None
-    ]
-    if not mismatches:
+    mismatch = _earliest_mismatch(recorded_by_branch, yielded_by_branch, branches, ended=ended)
+    if mismatch is None:
         return None
+    old, branch, index = mismatch
+    # The code's step in that place; None if the branch has no further step.
+    now = next(iter(yielded_by_branch[branch][index:]), None)
     yielded_names = {step.name for step in yielded}
-    # Prefer branches in which the code yielded something: one that it never reached explains nothing.
-    reached = [
-        (step, branch, index)
-        for step, branch, index in mismatches
-        if index < len(yielded_by_branch[branch]) or ended
-    ] or mismatches
-    old, branch, index = min(reached, key=lambda mismatch: mismatch[0].position)
-    # The code's step in that place, as a list of one; empty if the branch has no further step.
-    now = yielded_by_branch[branch][index : index + 1]
     cause, message, differences = diagnose(
         recorded_by_branch[branch][index:], yielded_by_branch[branch][index:], yielded_names, ended
     )
@@ -163,15 +150,44 @@ def compare(
     # The step may only seem to be removed, because an exception has kept the code from reaching it.
     if bugs and cause == "removed":
         bug, error = bugs.get(branch) or next(iter(bugs.values()))
-        if now:  # Such as a step in a `finally`, which the exception leads to.
+        if now is not None:  # Such as a step in a `finally`, which the exception leads to.
             message += f", and raises {bug}"
         else:
             cause, message = "raised", f"before {label(old)}, the code raises {bug}"
-    rows, at = _build_table(recorded, yielded, old, now[0] if now else None)
-    line = now[0].line if now else ""
+    rows, at = _build_table(recorded, yielded, old, now)
+    line = "" if now is None else now.line
     return Divergence(
         cause, message, tuple(differences), rows, at, line, ended, error, old.position
     )
+
+
+class _Mismatch(NamedTuple):
+    """The first recorded ``step`` of a ``branch`` that the code does not repeat."""
+
+    step: Step
+    branch: str
+    index_in_branch: int
+
+
+def _earliest_mismatch(
+    recorded: Mapping[str, Sequence[Step]],
+    yielded: Mapping[str, Sequence[Step]],
+    branches: Iterable[str],
+    *,
+    ended: bool,
+) -> _Mismatch | None:
+    """Return the mismatch to report, given the steps of both sides by branch; None if no branch has one."""
+    mismatches = [
+        _Mismatch(recorded[branch][index], branch, index)
+        for branch in branches
+        if (index := _first_difference(recorded[branch], yielded[branch])) is not None
+    ]
+    # If the code has stopped early, a branch may lack a step only because it never got that far. That explains nothing,
+    # so prefer the branches that have another step in its place.
+    reached = [
+        each for each in mismatches if each.index_in_branch < len(yielded[each.branch]) or ended
+    ]
+    return min(reached or mismatches, key=lambda each: each.step.position, default=None)
 
 
 def _first_difference(recorded: Sequence[Step], yielded: Sequence[Step]) -> int | None:

@@ -52,6 +52,7 @@ from raftoral.system.loggers import OwnLogger
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
+    from raftoral.kv import Reader
     from raftoral.registry.definition import Definition
     from raftoral.registry.loader import Loader
     from raftoral.runtime.base.routing import Routing
@@ -131,6 +132,16 @@ class CallChecks:
         ]
         if not relevant:
             return []
+        roots, live = await self._roots(topology)
+        # If all relevant versions are roots, they are known to be in use. Otherwise follow the calls of the roots.
+        used = roots if roots.issuperset(relevant) else _reached(roots, code.get)
+        return [(code[key], live[key]) for key in relevant if key in used]
+
+    async def _roots(self, topology: Reader) -> tuple[set[Key], Counter[Key]]:
+        """Return the versions that are in use by themselves, and the number of live runs of each version.
+
+        Those are the versions with live runs, a schedule, or a share of the new runs.
+        """
         try:
             # `extend` adds the time for four round trips to the farthest node.
             async with asyncio.timeout(self._routing.extend(COUNT_TIMEOUT_S, trips=4)):
@@ -142,13 +153,10 @@ class CallChecks:
         for each in counts:
             if each.status in runs.LIVE:
                 live[each.workflow, each.version] += each.runs
-        # The *roots* are the versions that are in use by themselves: for live runs, a schedule, or a share of the new
-        # runs. A schedule without a version gets 0, which matches no code.
+        # A schedule without a version gets 0, which matches no code.
         roots = {*live, *((each.spec.name, each.spec.version or 0) for each in schedules)}
         roots.update(key for key, _ in catalog.encoded_in_use(topology))
-        # If all relevant versions are roots, they are known to be in use. Otherwise follow the calls of the roots.
-        used = roots if roots.issuperset(relevant) else _reached(roots, code.get)
-        return [(code[key], live[key]) for key in relevant if key in used]
+        return roots, live
 
     async def _with_calls(self, versions: Sequence[tuple[Definition, int | None]]) -> list[Caller]:
         """Read the calls of some versions. Each comes with its number of live runs, or None if that is not known."""
@@ -185,14 +193,7 @@ class CallChecks:
         """
         given = {(each.name, each.version): each for each in definitions}
         topology, warnings = self._routing.topology, list[CallWarningView]()
-        # The `.rwf` versions whose code differs from what is deployed, or that are new. `meaning_hash` is the hash of a
-        # version's code.
-        changed = {
-            key
-            for key, each in given.items()
-            if each.kind == "rwf"
-            and each.meaning_hash != getattr(catalog.find(topology, *key), "meaning_hash", "")
-        }
+        changed = self._changed(given)
         try:
             # First the calls that the new code makes, and those of the versions that it starts.
             arriving = _reached(given, lambda key: given.get(key) or catalog.find(topology, *key))
@@ -215,6 +216,16 @@ class CallChecks:
             warnings.append(CallWarningView("", f"not all calls are checked: {error}"))
         return warnings
 
+    def _changed(self, given: Mapping[Key, Definition]) -> set[Key]:
+        """Return the `.rwf` versions in ``given`` that are new, or whose code has another hash than the deployed."""
+        topology = self._routing.topology
+        return {
+            key
+            for key, each in given.items()
+            if each.kind == "rwf"
+            and each.meaning_hash != getattr(catalog.find(topology, *key), "meaning_hash", "")
+        }
+
     async def _compare_activities(
         self, definitions: Sequence[Definition], *, trusts_peers: bool
     ) -> list[CallWarningView]:
@@ -227,12 +238,7 @@ class CallChecks:
 
         callers = await _compiled(read, definitions)
         distinct = [*{call: None for caller in callers for call in caller.calls}]
-        # Each call's differences; None if this node lacks its activity.
-        results = dict(zip(distinct, await self._in_job(self._compare_here, distinct), strict=True))
-        of_peers = await self._ask_peers([call for call in distinct if results[call] is None])
-        results |= of_peers
-        # The calls whose differences only warn.
-        doubtful = () if trusts_peers else of_peers
+        results, doubtful = await self._compare_each(distinct, self._compare_here, trusts_peers)
         return [
             _view(call.name, caller, call, found, is_doubtful=call in doubtful)
             for caller in callers
@@ -312,15 +318,24 @@ class CallChecks:
             # that deploys it, and are not in `given`. So nothing is compared here.
             return [] if call.target in given else self._compare_here(call)
 
-        results = dict(zip(distinct, await self._in_job(compare, distinct), strict=True))
-        of_peers = await self._ask_peers([call for call in distinct if results[call] is None])
-        results |= of_peers
-        doubtful = () if trusts_peers else of_peers
+        results, doubtful = await self._compare_each(distinct, compare, trusts_peers)
         return [
             _view(f"{call.name}@{call.version}", caller, call, found, is_doubtful=call in doubtful)
             for caller, call in calls
             if (found := results.get(call))
         ]
+
+    async def _compare_each(
+        self, calls: Sequence[Call], compare: Callable[[Call], list[str] | None], trusts_peers: bool
+    ) -> tuple[dict[Call, list[str] | None], Collection[Call]]:
+        """Return the differences of each call, and the calls whose differences only warn (see `check`).
+
+        Each call is compared here. If ``compare`` returns None, this node lacks the target, and the peers are asked.
+        """
+        results = dict(zip(calls, await self._in_job(compare, calls), strict=True))
+        of_peers = await self._ask_peers([call for call in calls if results[call] is None])
+        results |= of_peers
+        return results, () if trusts_peers else of_peers
 
     def _pinned(self, call: Call, given: Iterable[Key]) -> Call:
         """Return the call with a version, if it names none.

@@ -50,12 +50,13 @@ REPLACED: Final = "it was replaced by its fork "
 
 def explain_copied_doubt(run_id: str, copied: Sequence[Event]) -> str:
     """Explain why a fork cannot continue or resolve an attempt in doubt that it would copy; "" if there is none."""
-    if not (first := copied_doubts(copied)):
+    if not (first_attempt_at := copied_doubts(copied)):
         return ""
-    path = min(first, key=first.__getitem__)
+    path = min(first_attempt_at, key=first_attempt_at.__getitem__)
+    position = first_attempt_at[path]
     return (
         f"step `{path}` of run {run_id} has an unknown outcome there, which a fork cannot find out with its own "
-        f"idempotency keys. Continue that run, or check the service and fork at position {first[path]} to repeat it"
+        f"idempotency keys. Continue that run, or check the service and fork at position {position} to repeat it"
     )
 
 
@@ -78,15 +79,8 @@ def explain_copied_subscription(
     later = events[position:]
     if is_completed and not any(map(_may_end_wait_for_topic, later)):
         return ""  # From there on, the run has waited for no event.
-    # Case 1: the subscription was made in an earlier generation. This history has no `Subscribe` for it, so no fork can
-    # repeat that step.
-    own = {each.target for each in events if _is_subscribe(each)}
-    inherited = [each for each in subscribed if each not in own]
-    if not own and any(map(_is_topic_event, events)):
-        # The run got events without subscribing in this history. `subscribed` may lack the hub, since a completed run
-        # has no subscriptions any more.
-        inherited.append("a topic")
-    if inherited:
+    # Case 1: the subscription was made in an earlier generation, so no fork can repeat that step.
+    if inherited := _inherited_subscriptions(events, subscribed):
         return (
             f"run {run_id} has subscribed to {inherited[0]} in an earlier generation, so a fork would get none of "
             "its events. Continue or retry that run, or start another one"
@@ -106,6 +100,17 @@ def explain_copied_subscription(
             "after that event and after each `Unsubscribe`, or start another run"
         )
     return ""
+
+
+def _inherited_subscriptions(events: Sequence[Event], subscribed: Iterable[str]) -> list[str]:
+    """Name the subscriptions of a run for which its present history, ``events``, has no `Subscribe`."""
+    own = {each.target for each in events if _is_subscribe(each)}
+    inherited = [each for each in subscribed if each not in own]
+    if not own and any(map(_is_topic_event, events)):
+        # The run got events without subscribing in this history. `subscribed` may lack the hub, since a completed run
+        # has no subscriptions any more.
+        inherited.append("a topic")
+    return inherited
 
 
 def _may_end_wait_for_topic(event: Event) -> bool:
@@ -149,13 +154,11 @@ def explain_refused_fork(
     steps that the run can still compensate. If the run ``is_unwinding``, it is cleaning up, and about to do so. If it
     ``is_awaited`` by a parent, no fork can replace it.
     """
-    # A step is *stale* if the fork would keep its result, although the source compensates it later. `_stale_steps` sees
-    # only compensations that have an event, so the others get a placeholder; any event with their path will do.
-    # `compensated` has the stale steps whose compensation has started. `stale` also has those whose compensation may
-    # yet start.
-    events = [*events, *(HeartbeatNoted(path, None) for path in in_flight)]
+    # A step is *stale* if the fork would keep its result, although the source has started to compensate it later
+    # (`compensated`), or may yet do so.
+    events = _with_compensations(events, in_flight)
     compensated = _stale_steps(events, position)
-    events += [HeartbeatNoted(UNDO + path, None) for path in at_risk]
+    events = _with_compensations(events, (UNDO + path for path in at_risk))
     stale = _stale_steps(events, position)
     if not stale:
         return ""
@@ -268,6 +271,11 @@ def explain_unchecked_fork(run_id: str, events: Sequence[Event], position: int) 
         "holds. The check cannot tell, because the run's code is missing or does not replay. Restore that code, "
         f"or move the run to another version first; {fork_command(run_id, events, first)} executes all steps again"
     )
+
+
+def _with_compensations(events: Sequence[Event], paths: Iterable[str]) -> list[Event]:
+    """Return ``events`` as if the compensations at ``paths`` had started. Any event with such a path shows that."""
+    return [*events, *(HeartbeatNoted(path, None) for path in paths)]
 
 
 def _stale_steps(events: Sequence[Event], position: int) -> list[str]:

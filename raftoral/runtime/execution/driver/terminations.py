@@ -139,6 +139,10 @@ class Terminations:
             # The run was stopped because its code loops or crashes processes. So its owner has no attempts, and a
             # replay would harm this node too.
             return
+        self._queue_job(run)
+
+    def _queue_job(self, run: Run) -> None:
+        """Queue the replay of a terminated run, and copy what it needs if the budget allows."""
         version = run.name, run.version
         if version not in self._queues:
             self._queues[version] = deque()
