@@ -11,7 +11,15 @@ return the reservation that was released. So the retry stores a `ReusableStep` f
     was *undone*, or is *clean-up*, as in a `finally` block      a new key
 
 A generated key contains a *generation*, the number of one history of the run. The functions here get the run as it was
-before the retry, so "a new key" means ``run.generation + 1``. `raftoral.machines.starts.retries` calls them.
+before the retry, so "a new key" means ``run.generation + 1``. A record has these fields::
+
+    call      the step's call: its activity and its arguments
+    keys      the generation for its key if the code makes that call again
+    other     the generation for its key if the code makes another call
+    renewal   if not 0, a generation that is appended to a key that the code has chosen itself
+    answer    the encoded end to reuse; empty if the step must be attempted
+
+A step without a record follows the *default record*, at `DEFAULT_PATH`, if there is one.
 
 A *pinned* step ends as it did even if its call changes. A *part* is a result that an activity saved with `remember`
 before it ended.
@@ -258,6 +266,7 @@ def record_cleanup(
         match event:
             case ActivityEnded(path) if path in cleanup:
                 reuse.put(context, run, path, new_key)
+            # `RESTART` in place of a call makes the child start again from the beginning.
             case ChildRequested(path) if path in cleanup:
                 reuse.put(
                     context, run, path, ReusableStep(RESTART, keys=0, other=run.generation + 1)

@@ -5,16 +5,20 @@ finds the run still *live*, since its end is not committed yet. But no code will
 would let the customer believe that the item was added. So `signal` notes when a signal directly follows a timeout, and
 `is_late` tells afterwards whether its sender must get `RunEnded`.
 
-A signal waits in a *mailbox* (`raftoral.machines.runs.mail`). The record of its id, called ``seen`` below, stays when
-the run has read it, and so identifies a duplicate. A signal that is *set aside* is kept for an operator to see, but
-never read. Besides a plain signal, three things come this way:
+A signal waits in a *mailbox* (`raftoral.machines.runs.mail`), or is *set aside*: kept for an operator to see, but never
+read. The record of its id, called ``seen`` below, stays when the run has read it, and so identifies a duplicate::
+
+    name, number   its mailbox and its place there; `number` is 0 until `mail.deliver` assigns it
+    after_timer    the generation and the length of the run's history, if the signal directly followed a timeout
+    outlived       its sender has got `RunEnded`, and the run was then retried or restarted
+
+Besides a plain signal, three things come this way:
 
 - A signal from an *outbox*, a table in the application's database whose rows are relayed as signals (`known_id`).
 - A signal *with start*, which starts its run if necessary. Such a run is `restartable`: it starts again after it has
   completed. Each restart or retry begins a new history, which ``run.generation`` numbers.
 - An *event* of a topic, which a built-in run, the topic's *hub*, forwards to the runs that subscribe to its key.
 
-The *log time* is the timestamp of a log entry.
 ``context.supports(feature)`` is false for a log entry from before the cluster had that feature. Such an entry must have
 the effect that it had then, or replicas would differ.
 """
@@ -166,7 +170,7 @@ def forget_read_signals(txn: Transaction, run: Run) -> None:
 
 
 def _time_of_row(context: CommandContext, run: Run, written_at: int) -> int:
-    """Return the log time of an outbox's signal. A run's rows keep their order, whatever their dates."""
+    """Return the `_log_time` of an outbox's signal. A run's rows keep their order, whatever their dates."""
     # No mailbox has the name "/", so its counter is free to hold the time of the run's latest row.
     key = SIGNAL.count_key(run.id, "/")
     at = max(keyspace.number_of(context.txn.get(key)), _log_time(context, written_at))
@@ -175,7 +179,11 @@ def _time_of_row(context: CommandContext, run: Run, written_at: int) -> int:
 
 
 def _log_time(context: CommandContext, date: int) -> int:
-    """Return the log time of a date, which is at most the present. It is at least 1, since 0 means "no time"."""
+    """Convert a date to the scale of the log's timestamps, which never decrease.
+
+    ``offset`` is by how much the clock has been set back in total. The result is at most the present, and at least 1,
+    since 0 means "no time".
+    """
     return max(1, min(date, context.now) + context.offset)
 
 

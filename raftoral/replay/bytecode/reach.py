@@ -12,6 +12,12 @@ to its dict, to each handler, and to the names in the handler's code. It collect
 A class or a module is not followed whole, since that would reach the entire application. One of its members counts only
 if some code that was reached uses that name, or looks up names with `getattr` or the like. Compilers call this *rapid
 type analysis*. None of the application's code runs, apart from a ``lazy import``.
+
+A wait is returned as its `Inlet`: a kind of message and a name, such as the signal ``withdraw``. `ANY_WAIT` stands for
+all signals and updates. A `Scope` is one call of a function, with its variables, from the instruction ``start`` on.
+
+The same search tells whether a branch can get at a ``raise``, and so may leave even an endless loop
+(`can_reach_raise`).
 """
 
 from __future__ import annotations
@@ -161,6 +167,7 @@ class _Search:
         self._names.update(names)
         if not _LOADERS.isdisjoint(names):
             self.inlets.update(ANY_WAIT)
+        # Through `globals()`, the code can get at all of its module.
         if "globals" in names:
             self._todo += (it for name, it in [*scope.globals.items()] if name[:2] != "__")
         # An attribute's name is looked up among the globals too. That can only add to the result.
@@ -174,7 +181,7 @@ class _Search:
                 self.inlets.update(ANY_WAIT)
 
     def _scan_instructions(self, scope: Scope) -> list[str]:
-        """Follow the inner functions and the imports of some code, and return a name for each use of one."""
+        """Follow the inner functions and the imports of some code, and return the names that it uses, with repeats."""
         names: list[str] = []
         for each in scope.function.instructions_after(scope.start):
             if type(each.argval) is CodeType:
@@ -207,6 +214,7 @@ class _Search:
         if name.partition(".")[0] == "raftoral":
             return False
         return (
+            # Even without a package of the application (""), a module counts as its own if it is no library.
             any(is_own_module(name, file, each) for each in self._packages or [""])
             or module.get("raftoral") is raftoral
             or any(module.get(each.__name__) is each for each in _WAIT_CLASSES)
@@ -216,7 +224,8 @@ class _Search:
 def _has_own_raise(scope: Scope) -> bool:
     """Return whether some code can still raise an error of its own. A bare ``raise`` only passes one on."""
     function, code = scope.function, scope.code
-    # Python generates functions with a `raise` for annotations, for type aliases, and for frozen dataclasses.
+    # Ignore the functions with a `raise` that Python generates: for annotations, for type aliases (with the hidden
+    # parameter `.format`), and the `__setattr__` and `__delattr__` of a frozen dataclass.
     is_for_types = code.co_name == "__annotate__" or ".format" in code.co_varnames
     if is_for_types or (code.co_filename == "<string>" and code.co_name.endswith("attr__")):
         return False

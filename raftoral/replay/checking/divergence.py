@@ -149,6 +149,7 @@ def compare(
     error = None
     # The step may only seem to be removed, because an exception has kept the code from reaching it.
     if bugs and cause == "removed":
+        # Report the bug of this branch, or else the first of any other.
         bug, error = bugs.get(branch) or next(iter(bugs.values()))
         if now is not None:  # Such as a step in a `finally`, which the exception leads to.
             message += f", and raises {bug}"

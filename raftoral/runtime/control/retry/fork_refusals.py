@@ -88,6 +88,7 @@ def explain_copied_subscription(
     # Case 2: the fork would copy a `Subscribe`. A fork from before that step works, provided that each later event of a
     # topic then follows a `Subscribe` that the fork executes itself.
     copied_hubs = open_subscriptions(events[:position])
+    # `fork_position` is the earlier position that `fork_command` suggests.
     if copied_hubs and not _has_event_without_subscribe(events[fork_position(events, position) :]):
         return (
             f"run {run_id} has subscribed to {next(iter(copied_hubs))} there, but a fork would get none of its events. "

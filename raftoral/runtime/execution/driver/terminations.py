@@ -115,11 +115,11 @@ class Terminations:
         """
         # Whether this process, or any worker or other node, has a transactional activity.
         may_bar = transactional.DECLARED or self._fences.attempts.offers.has_transactional
-        # No step of the run was being attempted: it never started, or never left its queue, or was marked as needing
-        # nothing from its owner until `idle_until`.
+        # No step was being attempted: the run never started, or never left its queue (`unadmitted`), or had nothing to
+        # do until some later time (`idle_until`).
         only_waited = run.unstarted or run.unadmitted or (before is not None and before.idle_until)
         # Without transactional activities there is nothing to bar. There is nothing to list if the run only waited, or
-        # if an upgrade is unfinished, so that the group cannot store such lists yet.
+        # if the group cannot store such lists (the feature "doubts") until an upgrade has finished.
         if not may_bar and (only_waited or not self._port.supports("doubts")):
             return
         if cached is not None and (replay := cached.core.replay) is not None:
@@ -284,8 +284,8 @@ class Terminations:
         events = job.events[:-1]
         reader = self._port.reader if job.dropped is None else job.dropped
         if run.encrypted:
-            # A vault calls back when it has decrypted something. The loop below polls instead, so the callback is
-            # empty.
+            # A `Vault` decrypts a run's events in the background, and then calls back. The loop below polls instead, so
+            # the callback is empty.
             cached.vault = cached.core.decrypted = Vault(self._port.sealer(), run, lambda: None)
             # The calls that are stored in plaintext, because the run became encrypted only by a later retry.
             cached.vault.readable = readable_calls.of_run(reader, run)
