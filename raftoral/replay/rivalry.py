@@ -171,6 +171,12 @@ def races_won_by(replay: Replay, path: str) -> Iterator[Join]:
 
 def surely_ends(branch: Branch) -> bool:
     """Return whether a branch that has not lost yet ends as soon as its present wait does."""
+    # A function that the branch calls may still raise, and its sagas would then compensate before it ends.
+    saga, around = branch.scopes.undo, branch.join and branch.join.parent.scopes.undo
+    while saga is not None and saga is not around:
+        if saga.entries:
+            return False
+        saga = saga.outer
     return not branch.cancelling and lookahead.surely_returns(branch.generator)
 
 

@@ -20,6 +20,7 @@ from raftoral import (
     Race,
     ReceiveSignal,
     Registry,
+    Saga,
     Sleep,
     WorkflowFailed,
     activity,
@@ -386,6 +387,17 @@ def escalate():
         yield from ship()
 
 
+def book_until_refused():
+    yield from Compute("book", work, 0).compensate(work, 15)
+    yield from Sleep("5s")
+    check("bad")
+
+
+def book_then_review():
+    yield from Compute("book", work, 0).compensate(work, 15)
+    yield from Race(None, limited_reminder(), ReceiveSignal("withdraw"), Sleep("5s"))
+
+
 def review():
     return Race(None, limited_reminder(), ReceiveSignal("withdraw"))
 
@@ -393,6 +405,7 @@ def review():
 # Each with whether the withdrawal stays unread.
 CONTESTS = {
     "deadline around a race": (lambda: Race(None, review(), Sleep("5s")), False),
+    "deadline inside a saga": (lambda: Saga(book_then_review()), False),
     "later message beside it": (
         lambda: Race(None, review(), ReceiveSignal("other"), Sleep("5s")),
         False,
@@ -412,6 +425,10 @@ CONTESTS = {
     ),
     "deadline whose error is caught": (
         lambda: Race(None, limited_reminder(), ReceiveSignal("withdraw"), escalate()),
+        True,
+    ),
+    "deadline that compensates": (
+        lambda: Race(None, limited_reminder(), ReceiveSignal("withdraw"), book_until_refused()),
         True,
     ),
     "message with more to do": (
