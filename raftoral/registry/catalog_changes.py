@@ -43,7 +43,12 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from raftoral.kv import Reader, Transaction
+
 CHECK_LENGTH_MAX: Final = 2_000
+"""How many characters of a replay check's summary are stored."""
+_STATE: Final = b"s"
+_REVISION: Final = b"r"
+"""The kinds of key that a version has besides that of its definition."""
 
 
 def roll_back(
@@ -71,7 +76,7 @@ def set_back(txn: Transaction, now: int, by: int) -> None:
 
     A canary counts only the runs since its state was set, so it would otherwise count none.
     """
-    for key, data in [*txn.scan(b"s/")]:
+    for key, data in [*txn.scan(_STATE + b"/")]:
         if (current := Standing(*unpack_record(data))).at > now:
             name, version = catalog.name_and_version(key)
             _put_state(txn, name, version, current._replace(at=current.at - by))
@@ -178,20 +183,11 @@ def add_all(
         refusal = _refusal(txn, definition)
         if refusal:
             return [], refusal
-        # Refuse a new version if the code that takes new runs has changed since the replay check.
-        current = catalog.for_new_runs(txn, definition.name)
         checked = checked_against[index] if checked_against else None
-        if definition in missing and checked not in (None, current.meaning_hash if current else ""):
-            return [], (
-                f"{current or definition.name} was deployed during this check; repeat the command to check "
-                f"{definition} against it"
-            )
+        if definition in missing and (refusal := _outdated_check(txn, definition, checked)):
+            return [], refusal
     for definition in new:
-        # A version that is deployed again has the same code, but the classes of its values (its *models*) may have
-        # other fields. Store the new models, since the next deploy compares its own with the stored ones.
-        deployed = catalog.find(txn, definition.name, definition.version)
-        if deployed and (updated := with_models(deployed, definition)) != deployed:
-            txn.put(catalog.version_key(definition.name, definition.version), updated.encode())
+        _update_models(txn, definition)
     # `checks` may be empty.
     check_of = dict(zip(new, checks, strict=False))
     for definition in missing:
@@ -205,9 +201,33 @@ def add_all(
     return missing, ""
 
 
+def _outdated_check(reader: Reader, new: Definition, checked_hash: str | None) -> str:
+    """Return a refusal if the code that takes new runs has changed since the replay check of ``new``, or else "".
+
+    ``checked_hash`` is that code's meaning hash at the check, or None if there was no check.
+    """
+    current = catalog.for_new_runs(reader, new.name)
+    if checked_hash in (None, current.meaning_hash if current else ""):
+        return ""
+    return (
+        f"{current or new.name} was deployed during this check; repeat the command to check "
+        f"{new} against it"
+    )
+
+
+def _update_models(txn: Transaction, new: Definition) -> None:
+    """If a version is deployed again, store the present fields of its *models*, the classes of its values.
+
+    Those may change while the code stays the same, and the next deploy compares its own with the stored ones.
+    """
+    deployed = catalog.find(txn, new.name, new.version)
+    if deployed and (updated := with_models(deployed, new)) != deployed:
+        txn.put(catalog.version_key(new.name, new.version), updated.encode())
+
+
 def _put_state(txn: Transaction, name: str, version: int, new: Standing) -> None:
     """Store a version's state. The stored replay check summary is kept unless ``new`` has one."""
-    key = catalog.version_key(name, version, b"s")
+    key = catalog.version_key(name, version, _STATE)
     new = new._replace(check=new.check or catalog.state_of(txn, name, version).check)
     if new == Standing():
         # The default state is stored as no key. Nodes of release 0.2 write none, and all nodes must hold the same data.
@@ -241,7 +261,7 @@ def set_state(txn: Transaction, name: str, version: int, new: Standing) -> str:
         txn.delete(catalog.version_key(name, version))
         # `amends` has the meaning hashes of the version's earlier revisions.
         for meaning in definition.amends:
-            txn.delete(catalog.version_key(name, version, b"r") + meaning.encode())
+            txn.delete(catalog.version_key(name, version, _REVISION) + meaning.encode())
         new = new._replace(meaning_hash=definition.meaning_hash)
     _put_state(txn, name, version, new)
     return ""
@@ -290,7 +310,7 @@ def amend(txn: Transaction, new: Definition, instead_of: str, *, keep: bool) -> 
         return False, f"{new} was amended during this check; repeat the command"
     if keep and deployed.kind == "rwf":
         txn.put(
-            catalog.version_key(new.name, new.version, b"r") + instead_of.encode(),
+            catalog.version_key(new.name, new.version, _REVISION) + instead_of.encode(),
             deployed.encode(),
         )
     amended = replace(new, amends=(*deployed.amends, deployed.meaning_hash))

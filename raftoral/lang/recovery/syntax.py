@@ -52,6 +52,11 @@ WORK_MAX: Final = 150_000
 # The most repairs of one error that are passed to ``judge``.
 JUDGED_MAX: Final = 8
 
+# The codes of the diagnostics for an unexpected token, an invalid token and an unmatched bracket.
+_UNEXPECTED: Final = "RWF0001"
+_INVALID: Final = "RWF0002"
+_UNMATCHED_BRACKET: Final = "RWF0004"
+
 
 @dataclass(slots=True)
 class _LineErrors:
@@ -102,12 +107,7 @@ class Explanation:
             if not self._repair(UnexpectedToken(self._scanner, self._text, self._tokens, at)):
                 break
         self.text = self._text.replace(CLOSE, "}")
-        # A habit that occurs in several lines is reported once.
-        same: dict[object, list[_LineErrors]] = {}
-        for group in self._errors:
-            first = group.guesses[0]
-            same.setdefault(first.message if first.is_habit else group.span, []).append(group)
-        self.reports = [*map(self._report, same.values())]
+        self.reports = [*map(self._report, _by_cause(self._errors))]
 
     def guesses(self) -> dict[int, list[Guess]]:
         """Return the chosen guesses by line number."""
@@ -124,8 +124,8 @@ class Explanation:
         if not edits:
             return False
         # A cut must move the error forward. Otherwise the same error would come again.
-        is_cut, after_error = not guess.edits, len(self._text) - error.at
-        if is_cut and self._remaining(edits) >= after_error > 0:
+        is_cut, left_before = not guess.edits, len(self._text) - error.at
+        if is_cut and self._remaining(edits) >= left_before > 0:
             return False
         self._text = _apply_edits(self._text, edits)
         # Scan again from the last token that the edits cannot have changed.
@@ -198,12 +198,11 @@ class Explanation:
                 habit_repairs.append((left, guess))
         _, line_end = line_at(error.masked, error.at)
         typos = [(self._remaining(guess.edits), guess) for guess in error.typos()]
-        # RWF0001 is the code of a plain unexpected token. Do not try such a guess again in a line whose repair has
-        # failed to type-check.
+        # In a line whose repair has failed to type-check, leave out the guesses that name no more specific mistake.
         typos = [
             (left, guess)
             for left, guess in typos
-            if guess.code != "RWF0001" or not self._is_refuted(guess)
+            if guess.code != _UNEXPECTED or not self._is_refuted(guess)
         ]
         past_line = [
             (left, guess) for left, guess in habit_repairs + typos if left < size - line_end
@@ -258,7 +257,9 @@ class Explanation:
             has_placeholder = any(PLACEHOLDER in edit.text for edit in guess.edits)
             if has_placeholder and any(each.is_habit for _, each in clean_in_line):
                 continue  # A placeholder hides errors, so fewer of them do not make this guess better.
-            if not error_lines and not (guess.is_unlikely and clean_in_line):
+            # The likely guesses come first. An unlikely one must not win here at once if an earlier one is a candidate.
+            must_compete = guess.is_unlikely and clean_in_line
+            if not error_lines and not must_compete:
                 return guess
             if text.count("\n", 0, guess.span.start) + 1 not in error_lines:
                 clean_in_line.append((len(error_lines), guess))
@@ -277,14 +278,7 @@ class Explanation:
 
         line = current.place(guess.span.start)[0]
         last = self._errors[-1] if self._errors else None
-        # A plain unexpected token directly after a cut is probably a consequence of that cut, and no new error.
-        follows = (
-            last is not None
-            and not last.guesses[-1].edits
-            and guess.code == "RWF0001"
-            and line <= last.line + 1
-        )
-        if last is not None and (line == last.line or (follows and not guess.edits)):
+        if last is not None and (line == last.line or _is_caused_by_cut(guess, line, last)):
             last.guesses.append(guess)
         else:
             other = None if guess.other is None else in_original(guess.other.span)
@@ -292,8 +286,8 @@ class Explanation:
         repaired = Source("", _apply_edits(self._text, guess.edits))
         self._errors[-1].written = repaired.line(line).replace(f" {CLOSE}", "")
         # A repair may change several lines, as when it moves a `return` into each case of a `match`.
-        for number in {current.place(edit.span.start)[0] for edit in guess.edits} - {line}:
-            if guess.is_complete and guess.is_habit and len(guess.edits) > 1:
+        if guess.is_complete and guess.is_habit and len(guess.edits) > 1:
+            for number in {current.place(edit.span.start)[0] for edit in guess.edits} - {line}:
                 self._errors[-1].others[number] = repaired.line(number)
 
     def _report(self, groups: list[_LineErrors]) -> Diagnostic:
@@ -310,10 +304,10 @@ class Explanation:
         labels += [Label(other.span, "and here") for other in groups[1:4]]
         help_, fixes = self._remedies(groups)
         is_likely_habit = first.is_habit and not first.is_unlikely
-        # RWF0002 is an invalid token, and RWF0004 an unmatched bracket; their messages say enough. Any other error
-        # without advice gets an example of its construct.
+        # The messages for an invalid token and an unmatched bracket say enough. Any other error without advice gets an
+        # example of its construct.
         is_explained = (
-            fixes or first.help or first.code in ("RWF0002", "RWF0004") or is_likely_habit
+            fixes or first.help or first.code in (_INVALID, _UNMATCHED_BRACKET) or is_likely_habit
         )
         if not is_explained:
             if first.is_habit:
@@ -355,6 +349,26 @@ class Explanation:
         if shown:
             help_.insert(0, f"write `{first.format_line(shown)}`")
         return help_, []
+
+
+def _by_cause(errors: list[_LineErrors]) -> list[list[_LineErrors]]:
+    """Group the lines that start with the same habit, so that it is reported once. Any other line stands alone."""
+    same: dict[object, list[_LineErrors]] = {}
+    for line_errors in errors:
+        first = line_errors.guesses[0]
+        same.setdefault(first.message if first.is_habit else line_errors.span, []).append(
+            line_errors
+        )
+    return [*same.values()]
+
+
+def _is_caused_by_cut(guess: Guess, line: int, last: _LineErrors) -> bool:
+    """Return whether ``guess`` is a plain unexpected token without a repair, directly after a cut in ``last``.
+
+    That is probably a consequence of the cut, and no new error.
+    """
+    was_cut = not last.guesses[-1].edits
+    return was_cut and guess.code == _UNEXPECTED and not guess.edits and line <= last.line + 1
 
 
 def _lowest(scored: list[tuple[int, Guess]]) -> Guess:

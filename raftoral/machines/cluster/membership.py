@@ -4,15 +4,7 @@ These functions run in the state machine of group 0, the Raft group with the clu
 the *execution groups*, store the runs. These functions choose the *target* members of each. The group's leader then
 adds and removes members through its own log (`raftoral.runtime.cluster.members`), and reports them. A group is *stable*
 while its report equals its target.
-`raftoral.machines.cluster.management` reads the keys that this module writes:
-
-    for each node                    for each group
-    n/   its record                  g/   its target voters
-    q/   it is leaving               l/   its target learners, the members without a vote
-    x/   it has left                 a/   the members that it has last reported
-    j/   its id, by its join nonce   i/   the member that it is growing by, until that has caught up
-                                     o/   the nodes that were moved out, and may still have its data
-                                     w/   the former seats (see below), which may still be members
+`raftoral.machines.cluster.management` reads the keys that this module writes.
 
 Suppose that an operator removes node 3, which votes in groups 1 and 2. That takes several commits in each group, and
 any node may fail meanwhile, node 3 included. So no node keeps a plan in its memory: all progress is in group 0.
@@ -35,7 +27,7 @@ node that gives up its seat counts as moved out.
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from raftoral.codec import pack_record
 from raftoral.errors import UsageError
@@ -65,6 +57,30 @@ if TYPE_CHECKING:
     from raftoral.kv import Transaction
     from raftoral.machines import commands
 
+# The prefixes of the keys for each node.
+_NODES: Final = b"n/"
+"""Its record."""
+_LEAVING: Final = b"q/"
+"""It is leaving."""
+_DEPARTED: Final = b"x/"
+"""It has left."""
+_JOINS: Final = b"j/"
+"""Its id, by its join nonce."""
+
+# The prefixes of the keys for each group.
+_VOTERS: Final = b"g/"
+"""Its target voters."""
+_LEARNERS: Final = b"l/"
+"""Its target learners, the members without a vote."""
+_REPORTED: Final = b"a/"
+"""The members that it has last reported."""
+_INCOMING: Final = b"i/"
+"""The member that it is growing by, until that has caught up."""
+_MOVED_OUT: Final = b"o/"
+"""The nodes that were moved out, and may still have its data."""
+_FORMER_SEATS: Final = b"w/"
+"""The former seats, which may still be members."""
+
 
 def add_groups(txn: Transaction, count: int) -> tuple[Result, Sequence[Event]]:
     """Add groups up to ``count``, and choose their members as for any vacancy."""
@@ -91,7 +107,7 @@ def add_node(txn: Transaction, command: commands.AddNode) -> tuple[Result, Seque
     """Assign the next node id, and add the node to every group with a vacancy, or to some as a learner."""
     if not command.nonce:
         raise UsageError("a joining node must send a nonce, so that its request can be repeated")
-    joined = txn.get(b"j/" + command.nonce.encode())
+    joined = txn.get(_JOINS + command.nonce.encode())
     if joined is not None:  # The request is repeated.
         node_id = NodeId(int.from_bytes(joined, "big"))
         if management.is_gone(txn, node_id):
@@ -118,7 +134,7 @@ def add_node(txn: Transaction, command: commands.AddNode) -> tuple[Result, Seque
     is_learner = command.in_memory and _is_learner(
         former, [each for each in present if each.id in remaining]
     )
-    txn.put(b"j/" + command.nonce.encode(), new_id.to_bytes(4, "big"))
+    txn.put(_JOINS + command.nonce.encode(), new_id.to_bytes(4, "big"))
     _put_node(
         txn,
         Node(
@@ -202,7 +218,7 @@ def _assign_learner_groups(txn: Transaction, node_id: NodeId, among: Collection[
     # This division rounds up.
     share = -(-all_replicas // len(management.staying_nodes(txn)))
     for group in sorted(by_group, key=lambda each: (len(by_group[each]), each))[:share]:
-        txn.put(b"l/" + group.to_bytes(4, "big"), pack_record([*by_group[group], node_id]))
+        txn.put(_LEARNERS + group.to_bytes(4, "big"), pack_record([*by_group[group], node_id]))
 
 
 def _mark_as_leaving(txn: Transaction, node_id: NodeId) -> None:
@@ -210,25 +226,25 @@ def _mark_as_leaving(txn: Transaction, node_id: NodeId) -> None:
     for group, seated in management.seats(txn):
         if seated == node_id:
             _end_seat(txn, group, node_id)
-    txn.put(b"q/" + node_id.to_bytes(4, "big"), b"")
+    txn.put(_LEAVING + node_id.to_bytes(4, "big"), b"")
     for group, members in management.learners(txn).items():
         if node_id in members:
-            _drop_members(txn, b"l/", group, [node_id])
+            _drop_members(txn, _LEARNERS, group, [node_id])
 
 
 def _put_groups(txn: Transaction, targets: dict[GroupId, list[NodeId]]) -> None:
     """Store target voters, and drop the seats and the moved-out and incoming entries that they make obsolete."""
     for group, members in targets.items():
-        txn.put(b"g/" + group.to_bytes(4, "big"), pack_record(members))
+        txn.put(_VOTERS + group.to_bytes(4, "big"), pack_record(members))
         # A target voter is no longer a learner, a former seat or a moved-out node.
-        for prefix in (b"l/", b"w/", b"o/"):
+        for prefix in (_LEARNERS, _FORMER_SEATS, _MOVED_OUT):
             _drop_members(txn, prefix, group, members)
         # The member that the group was growing by is no longer wanted.
         incoming = management.incoming_node(txn, group)
-        learners = management.members_of(txn, b"l/", group)
+        learners = management.members_of(txn, _LEARNERS, group)
         # If the node that the group was growing by is no longer a target member, stop waiting for it to catch up.
         if incoming not in (NO_NODE, *members, *learners):
-            txn.delete(b"i/" + group.to_bytes(4, "big"))
+            txn.delete(_INCOMING + group.to_bytes(4, "big"))
 
 
 def _add_member(txn: Transaction, prefix: bytes, group: GroupId, node_id: NodeId) -> None:
@@ -253,7 +269,7 @@ def _put_node(txn: Transaction, new: Node) -> None:
     record = [new.name, new.address, new.http, new.zone, new.in_memory, new.learns]
     while not record[-1] and len(record) > 3:
         record.pop()
-    txn.put(b"n/" + new.id.to_bytes(4, "big"), pack_record(record))
+    txn.put(_NODES + new.id.to_bytes(4, "big"), pack_record(record))
 
 
 def move_node(txn: Transaction, command: commands.MoveNode) -> tuple[Result, Sequence[Event]]:
@@ -278,7 +294,7 @@ def set_zone(txn: Transaction, node_id: NodeId, zone: str) -> tuple[Result, Sequ
 
 def move_member(txn: Transaction, move: commands.MoveMember) -> tuple[Result, Sequence[Event]]:
     """Change a group's target voters. The group must be stable, unless this move reverts an earlier one."""
-    members = management.members_of(txn, b"g/", move.group)
+    members = management.members_of(txn, _VOTERS, move.group)
     # The new voter must be able to vote, and must not be in the midst of deleting its old data of this group.
     is_eligible = (
         move.into in management.may_vote(txn)
@@ -299,10 +315,10 @@ def move_member(txn: Transaction, move: commands.MoveMember) -> tuple[Result, Se
     _put_groups(txn, {move.group: after})
     if move.out:
         # It counts as moved out until it has deleted its data.
-        _add_member(txn, b"o/", move.group, move.out)
+        _add_member(txn, _MOVED_OUT, move.group, move.out)
     else:
         # The group counts as growing until this node has caught up (`Promoted`).
-        txn.put(b"i/" + move.group.to_bytes(4, "big"), pack_record([move.into]))
+        txn.put(_INCOMING + move.group.to_bytes(4, "big"), pack_record([move.into]))
     return ok_result(), (TopologyChanged(),)
 
 
@@ -321,12 +337,12 @@ def change_seat(txn: Transaction, seat: commands.Seat) -> tuple[Result, Sequence
     if not is_allowed:
         return refused_result("stale", f"group {group} has changed, or is changing"), ()
     if seat.takes:
-        _add_member(txn, b"l/", group, node_id)
+        _add_member(txn, _LEARNERS, group, node_id)
         # The group counts as growing until this node has caught up (`Promoted`).
-        txn.put(b"i/" + group.to_bytes(4, "big"), pack_record([node_id]))
+        txn.put(_INCOMING + group.to_bytes(4, "big"), pack_record([node_id]))
     else:
         _end_seat(txn, group, node_id)
-        _add_member(txn, b"o/", group, node_id)
+        _add_member(txn, _MOVED_OUT, group, node_id)
     return ok_result(), (TopologyChanged(),)
 
 
@@ -336,9 +352,9 @@ def _end_seat(txn: Transaction, group: GroupId, node_id: NodeId) -> None:
     The node stays a member until the group's leader removes it. A report does not say who votes, so without that list
     the node would be taken for a voter meanwhile.
     """
-    _drop_members(txn, b"l/", group, [node_id])
-    _drop_members(txn, b"i/", group, [node_id])
-    _add_member(txn, b"w/", group, node_id)
+    _drop_members(txn, _LEARNERS, group, [node_id])
+    _drop_members(txn, _INCOMING, group, [node_id])
+    _add_member(txn, _FORMER_SEATS, group, node_id)
 
 
 def record_closed(txn: Transaction, command: commands.Closed) -> tuple[Result, Sequence[Event]]:
@@ -358,7 +374,7 @@ def record_closed(txn: Transaction, command: commands.Closed) -> tuple[Result, S
 
 def _forget_member(txn: Transaction, group: GroupId, node_id: NodeId) -> None:
     """Drop what is recorded about a former member of a group."""
-    for prefix in (b"o/", b"w/"):
+    for prefix in (_MOVED_OUT, _FORMER_SEATS):
         _drop_members(txn, prefix, group, [node_id])
 
 
@@ -391,7 +407,7 @@ def remove_node(txn: Transaction, command: commands.RemoveNode) -> tuple[Result,
 def _set_grace(txn: Transaction, command: commands.RemoveNode) -> None:
     """Store how long a leaving node's attempts may take to finish, if the command says so."""
     if command.grace:
-        txn.put(b"q/" + command.node.to_bytes(4, "big"), pack_record([command.grace]))
+        txn.put(_LEAVING + command.node.to_bytes(4, "big"), pack_record([command.grace]))
 
 
 def fill_groups(txn: Transaction, living: list[NodeId]) -> tuple[Result, Sequence[Event]]:
@@ -409,7 +425,7 @@ def record_placement(txn: Transaction, command: commands.Placed) -> tuple[Result
     if reported is not None and command.index <= reported.log_index:
         return refused_result("stale", "a newer report of the members is stored"), ()
     record = pack_record([command.index, sorted(set(command.members))])
-    txn.put(b"a/" + command.group.to_bytes(4, "big"), record)
+    txn.put(_REPORTED + command.group.to_bytes(4, "big"), record)
     return ok_result(), ()
 
 
@@ -418,16 +434,16 @@ def forget_node(txn: Transaction, node_id: NodeId) -> tuple[Result, Sequence[Eve
     if management.is_gone(txn, node_id):
         return ok_result(), ()
     key = node_id.to_bytes(4, "big")
-    record = txn.get(b"n/" + key)
+    record = txn.get(_NODES + key)
     if (
         record is None
         or node_id not in management.leaving_nodes(txn)
         or management.is_placed(txn, node_id)
     ):
         return refused_result("stale", f"node {node_id} is still in a group, or is not leaving"), ()
-    txn.put(b"x/" + key, record)
-    txn.delete(b"n/" + key)
-    txn.delete(b"q/" + key)
+    txn.put(_DEPARTED + key, record)
+    txn.delete(_NODES + key)
+    txn.delete(_LEAVING + key)
     for group in management.groups(txn):
         _forget_member(txn, group, node_id)
     # Forget which code it has run, which activities it has, and which schedules it declares.

@@ -62,23 +62,12 @@ def resolve(context: CommandContext, command: ResolveStep) -> Result:
 def _resolve(context: CommandContext, run: Run, command: ResolveStep) -> Result:
     """Check that a verdict fits the step's present state, and append its `StepResolved`."""
     step, hold = command.step, held_steps.find(context.txn, run, command.step)
-    # Suppose that the operator saw the step held since 10:00, and that it has since been attempted and held again. The
-    # verdict is about the first hold, and must not apply to the second.
-    is_same_hold = hold is not None and hold.since == command.held_since and not hold.has_ended
-    if command.held_since and not is_same_hold:
-        raise UsageError(
-            f"step `{step:.200}` of run {run.id} has changed since you saw it; see `raftoral show`"
-        )
+    _check_same_hold(run, hold, command)
     if hold is not None and hold.has_ended:
         return _close(context, run, hold, command)
     lifecycle.check_live(run)
-    # A step that is not held takes a verdict only if the owner has checked it.
-    if hold is None and not command.checked:
-        raise _not_held(context, run, step)
-    # The owner's check is outdated if the step has moved on since. "unavailable" tells the caller to try again.
-    needs_check = hold is None or command.verdict == "done"
-    if needs_check and not _is_as_checked(context, run, command):
-        raise Refused("unavailable", f"step `{step}` of run {run.id} has just changed; try again")
+    if hold is None or command.verdict == "done":
+        _require_owners_check(context, run, hold, command)
     value = unpack_canonical(command.result, "a result") if command.result else None
     check_size_for(context.txn, run, command.result, "a result")
     in_doubt = hold is not None and hold.in_doubt
@@ -87,19 +76,8 @@ def _resolve(context: CommandContext, run: Run, command: ResolveStep) -> Result:
     )
     # While a run waits only for an operator, it gives up its place in its queue or schedule. It now requests that place
     # again.
-    resolved = run = held_runs.lift(context, run)
-    if hold is not None:
-        resolved = held_steps.remove(context.txn, run, hold)
-        # Before a saga undoes a `charge` that is in doubt, it finds out whether the charge was made, in a step named
-        # `undo/charge#outcome`. If that is the step to be attempted again, record that `charge` is being checked.
-        # `supports` is false for a log entry from before the cluster had a feature. Such an entry must have the effect
-        # that it had then, or replicas would differ.
-        if command.verdict == "again" and context.supports("rechecked_steps"):
-            resolved = held_steps.on_checked_again(context.txn, resolved, hold)
-    # After a restore from a backup, a run may stop before a step that it could have done since that backup. The step is
-    # not held, but the verdict ends that stop.
-    elif restored_runs.is_parked(run):
-        resolved = lifecycle.without_fault(context, run)
+    run = held_runs.lift(context, run)
+    resolved = _unblocked(context, run, hold, command)
     # An activity can save partial results in the history, and its step may be held because those have filled it.
     # Another attempt then needs a higher `capacity`, the factor of the history's size limits.
     may_grow = command.verdict == "again" and context.supports("event:resolve.capacity")
@@ -108,6 +86,47 @@ def _resolve(context: CommandContext, run: Run, command: ResolveStep) -> Result:
     # This appends the event, and stores the record `resolved` in place of `run`.
     append_arrival(context, run, resolved, event)
     return ok_result("resolved")
+
+
+def _check_same_hold(run: Run, hold: held_steps.Hold | None, command: ResolveStep) -> None:
+    """Refuse a verdict that is about an earlier hold of its step.
+
+    Suppose that the operator saw the step held since 10:00, and that it has since been attempted and held again. The
+    verdict is about the first hold, and must not apply to the second.
+    """
+    is_same_hold = hold is not None and hold.since == command.held_since and not hold.has_ended
+    if command.held_since and not is_same_hold:
+        raise UsageError(
+            f"step `{command.step:.200}` of run {run.id} has changed since you saw it; see `raftoral show`"
+        )
+
+
+def _require_owners_check(
+    context: CommandContext, run: Run, hold: held_steps.Hold | None, command: ResolveStep
+) -> None:
+    """Refuse a verdict unless the run's owner has checked it, and the step has not moved on since."""
+    step = command.step
+    if hold is None and not command.checked:
+        raise _not_held(context, run, step)
+    # "unavailable" tells the caller to try again.
+    if not _is_as_checked(context, run, command):
+        raise Refused("unavailable", f"step `{step}` of run {run.id} has just changed; try again")
+
+
+def _unblocked(
+    context: CommandContext, run: Run, hold: held_steps.Hold | None, command: ResolveStep
+) -> Run:
+    """End the run's wait for this verdict, and return its new record."""
+    if hold is None:
+        # After a restore from a backup, a run may stop before a step that it could have done since that backup. The
+        # step is not held, but the verdict ends that stop.
+        return lifecycle.without_fault(context, run) if restored_runs.is_parked(run) else run
+    run = held_steps.remove(context.txn, run, hold)
+    # Before a run undoes a `charge` that is in doubt, it finds out whether the charge was made, in a step named
+    # `undo/charge#outcome`. If that is the step to be attempted again, record that `charge` is being checked.
+    if command.verdict == "again" and context.supports("rechecked_steps"):
+        return held_steps.on_checked_again(context.txn, run, hold)
+    return run
 
 
 def _close(
@@ -132,26 +151,34 @@ def _close(
     is_in_current_history = hold.keys == run.key_generation
     may_be_awaited = run.live and hold.in_doubt and is_in_current_history
     if may_be_awaited and runs.rules_of(context.txn, run).keeps_doubt:
-        # The run may be waiting to learn whether `charge` was done, before a fallback or a compensation. It waits at
-        # the path `charge#verdict`, so append an event for that. A run from before release 3.0 does not wait like this,
-        # and lacks the flag `keeps_doubt`.
-        run, at = held_runs.lift(context, run), context.time_of(run)
-        event = history.StepResolved(
-            hold.path + VERDICT,
-            command.verdict,
-            value=None,
-            at=at,
-            in_doubt=True,
-            by=command.by,
-            reason=command.reason,
-        )
-        append_arrival(context, run, held_steps.remove(context.txn, run, hold), event)
+        _tell_waiting_run(context, run, hold, command)
         return ok_result("closed")
     closed = held_steps.remove(context.txn, run, hold)
     runs.put(context.txn, closed, run)
     # Despite its name, `Parked` here only tells the node that the run's record has changed.
     context.events.append(Parked(closed))
     return ok_result("closed")
+
+
+def _tell_waiting_run(
+    context: CommandContext, run: Run, hold: held_steps.Hold, command: ResolveStep
+) -> None:
+    """Remove an ended step from the list, and append the verdict to the history of its live run.
+
+    The run may be waiting to learn whether `charge` was done, before it falls back on another payment or refunds it. It
+    then waits at the path `charge#verdict`.
+    """
+    run, at = held_runs.lift(context, run), context.time_of(run)
+    event = history.StepResolved(
+        hold.path + VERDICT,
+        command.verdict,
+        value=None,
+        at=at,
+        in_doubt=True,
+        by=command.by,
+        reason=command.reason,
+    )
+    append_arrival(context, run, held_steps.remove(context.txn, run, hold), event)
 
 
 def _is_as_checked(context: CommandContext, run: Run, command: ResolveStep) -> bool:

@@ -68,22 +68,13 @@ def should_replace(context: CommandContext, existing: Run, command: commands.Sta
         # Otherwise it was stopped while it waited for such code. Another request may replace it, but a duplicate of its
         # own request must not start it after all.
         return existing.only_records_refusal or existing.parent != command.parent
-    request, sent = runs.split_start(existing.request)
+    request, _ = runs.split_start(existing.request)
     # The same request id: a duplicate, whatever its policy.
     if command.request and command.request == request:
-        # A start with a parent joins without the check below, as in earlier releases. Such a join can change the state,
-        # so replicas of two releases would differ if one of them refused instead.
-        if command.parent:
-            return False
-        same_input = has_same_input(context, existing, command)
-        # The caller has reused its request id for another start.
-        if existing.name != command.name or not deduplication.is_same_start(
-            sent, command.sent, same_input=same_input
-        ):
-            raise Refused(
-                "run_conflict",
-                f"run {existing.id} exists: {deduplication.reused_id_message(request)}",
-            )
+        # A start with a parent is not checked, as in earlier releases. Its join can change the state, so replicas of
+        # two releases would differ if one of them refused instead.
+        if not command.parent:
+            _check_same_start(context, existing, command)
         return False
     if command.policy == REJECT:
         raise Refused(
@@ -101,17 +92,14 @@ def should_replace(context: CommandContext, existing: Run, command: commands.Sta
             f"run {existing.id} is still live as the child of an earlier run with its parent's id. End "
             "it, then retry the parent or start the work again",
         )
-    if command.policy == RESTART and not existing.live:
-        return True
-    if command.policy in (RESUME, RESUME_ANEW):
-        # The steps that a retried parent has repeated may give its child another input. That replaces an ended child.
-        if not existing.live:
+    if not existing.live:
+        if command.policy in (RESUME, RESUME_ANEW):
+            # The steps that a retried parent has repeated may give its child another input. That replaces the child.
             return not has_same_input(context, existing, command)
-    # The child belongs to a purged run that had the parent's id.
-    elif not existing.live and is_of_old_parent(existing, command):
-        return True
-    if command.policy == RETRY_FAILED and not existing.live and existing.status != COMPLETED:
-        return True
+        if command.policy == RESTART or is_of_old_parent(existing, command):
+            return True
+        if command.policy == RETRY_FAILED and existing.status != COMPLETED:
+            return True
     if has_same_input(context, existing, command):
         return False
     other = "another input" if existing.name == command.name else f"workflow {existing.name}"
@@ -120,6 +108,19 @@ def should_replace(context: CommandContext, existing: Run, command: commands.Sta
         f"run {command.run_id} exists with {other}; an id names one run. Use another id, or the "
         "same workflow and input to join it",
     )
+
+
+def _check_same_start(context: CommandContext, existing: Run, command: commands.StartRun) -> None:
+    """Raise `Refused` if the caller has reused the request id that started ``existing`` for a different start."""
+    request, sent = runs.split_start(existing.request)
+    same_input = has_same_input(context, existing, command)
+    if existing.name != command.name or not deduplication.is_same_start(
+        sent, command.sent, same_input=same_input
+    ):
+        raise Refused(
+            "run_conflict",
+            f"run {existing.id} exists: {deduplication.reused_id_message(request)}",
+        )
 
 
 def has_same_input(context: CommandContext, existing: Run, command: commands.StartRun) -> bool:
@@ -158,13 +159,14 @@ def is_of_earlier_run(existing: Run, command: commands.StartRun) -> bool:
     # Raft group that was added to the cluster later than that, and so cannot be the child's parent.
     if command.from_heir:
         return True
-    # If a caller has started the top-level run, the lineage is its start time, and a child that has started before then
-    # cannot descend from it. A number of 20 digits or more is no time, but the id of a row in the application's
-    # database from which the start was relayed.
-    is_older = (
-        top_level.isdecimal() and len(top_level) < 20 and existing.started_at < int(top_level)
-    )
+    is_older = _is_start_time(top_level) and existing.started_at < int(top_level)
     return is_older and command.policy == JOIN and is_of_old_parent(existing, command)
+
+
+def _is_start_time(top_level_lineage: str) -> bool:
+    """Return whether a lineage is the time at which a caller has started the run."""
+    # A start may instead come from a row in the application's database. The id of that row has 20 digits or more.
+    return top_level_lineage.isdecimal() and len(top_level_lineage) < 20
 
 
 def is_of_old_parent(existing: Run, command: commands.StartRun) -> bool:
@@ -182,22 +184,32 @@ def join(
     """Join an existing run. A parent that awaits it is sent its end, even if that was sent before."""
     run = send_queue.with_origin(context, existing)
     if parent is not None and parent.awaited:
-        run = run._replace(parent=command.parent)
-        # The parent's new request knows nothing of this child yet. So report again if the child waits for an operator
-        # (`held`), or for the parent's consent to continue after that (`awaited_grant`).
-        if run.held or run.awaited_grant:
-            held_runs.report(context, run)
-        # An ancestor's time limit is suspended while this child waits for an operator, so repeat the report for that
-        # too.
-        if run.reports_waits and run.live:
-            waiting_children.check_again(context, run.id)
-        # Report the end, unless a report for this very request is still on its way.
-        if not run.live and (not run.end_message or run.parent != existing.parent):
-            last = history.decode(runs.last_event(context.txn, run))
-            assert isinstance(last, RunEnded), "the history of an ended run lacks RunEnded"
-            run = children.report_end(context, run, last)
+        run = _report_again(
+            context,
+            run._replace(parent=command.parent),
+            is_duplicate=command.parent == existing.parent,
+        )
     if run != existing:
         runs.put(context.txn, run, existing)
     # Report "started" for a schedule's resent start too, so that the schedule counts the run as fired.
     is_own_start = parent is not None and not parent.path and existing.parent == command.parent
     return ok_result(*results.Started("started" if is_own_start else "joined", existing.version))
+
+
+def _report_again(context: CommandContext, child: Run, *, is_duplicate: bool) -> Run:
+    """Tell a parent that joins its child what the child has reported to an earlier request. Return the child's record.
+
+    ``is_duplicate`` means that the parent has only sent that earlier request again.
+    """
+    # The child waits for an operator (`held`), or for the parent's consent to continue after that (`awaited_grant`).
+    if child.held or child.awaited_grant:
+        held_runs.report(context, child)
+    # An ancestor's time limit is suspended while this child waits for an operator, so repeat the report for that too.
+    if child.reports_waits and child.live:
+        waiting_children.check_again(context, child.id)
+    is_end_on_its_way = child.end_message and is_duplicate
+    if child.live or is_end_on_its_way:
+        return child
+    last = history.decode(runs.last_event(context.txn, child))
+    assert isinstance(last, RunEnded), "the history of an ended run lacks RunEnded"
+    return children.report_end(context, child, last)

@@ -99,18 +99,7 @@ def generate_test(history: History, title: str, file: Path | None) -> str:
     """
     code = history.trace.code
     tree = Tree(history)
-    # The replay of the history has not matched the code.
-    if history.trace.problem:
-        raise UsageError(
-            "this code diverges from the history; type `reload` to continue on it in a fork, or `export` the run"
-        )
-    # `NEXT` is the key under which a run's next history is among its `children`. A completed run has one only if a
-    # message has restarted it.
-    if any(each.has_completed and NEXT in each.children for _, each in history.tree()):
-        raise UsageError(
-            "cannot record a run that a message has started again; write the test with "
-            "`Signal(..., start=True)` or `Request(..., start=True)`"
-        )
+    _check_recordable(history)
     assert isinstance(code, RwfCode | PythonCode)
     writer = (
         RwfWriter(tree, code, file) if isinstance(code, RwfCode) else PythonWriter(tree, code, file)
@@ -128,6 +117,20 @@ def generate_test(history: History, title: str, file: Path | None) -> str:
         raise UsageError(obstacle)
     closest = min(differences, key=lambda each: each.outcomes)
     raise UsageError(f"mocks cannot reproduce this run: {closest.description}. {advice}")
+
+
+def _check_recordable(history: History) -> None:
+    """Raise `UsageError` if a history does not replay on its code, or if a message has restarted a completed run."""
+    if history.trace.problem:
+        raise UsageError(
+            "this code diverges from the history; type `reload` to continue on it in a fork, or `export` the run"
+        )
+    # A run's next history is among its `children`, under the key `NEXT`. Only a restart gives a completed run one.
+    if any(each.has_completed and NEXT in each.children for _, each in history.tree()):
+        raise UsageError(
+            "cannot record a run that a message has started again; write the test with "
+            "`Signal(..., start=True)` or `Request(..., start=True)`"
+        )
 
 
 def _variants(tree: Tree, writer: RwfWriter | PythonWriter, *, is_rwf: bool) -> Iterator[_Variant]:
@@ -251,22 +254,29 @@ def with_testable_children(top: History) -> History:
         # A Python test can run only Python children. A `.rwf` test can run those that its file declares or imports.
         if isinstance(code, PythonCode):
             return isinstance(child.trace.code, PythonCode)
-        return bool(code.sibling(name, 0)) or name in code.importable()
+        return bool(code.sibling(name, version=0)) or name in code.importable()
 
     kept = top.copy(is_testable)
     runs = [each for _, each in kept.tree()]
     all_ids = {each.trace.run_id for _, each in top.tree()}
     if mocked_ids := all_ids - {each.trace.run_id for each in runs}:
-        # Suppose that child A has signalled child B. That event of B is marked as `derived`: a test need not send the
-        # signal, since A will. But if A is mocked, it sends nothing. So remove the mark from the events that came from
-        # a mocked run, and the test supplies them.
-        mocked_events = (
-            e for _, run in top.tree() if run.trace.run_id in mocked_ids for e in run.trace.events
-        )
-        sent = {each.id for each in mocked_events if isinstance(each, h.RunAsked)}
-        for each in runs:
-            each.derived -= {*_exchanged_with(each, mocked_ids, sent)}
+        _supply_events_from(mocked_ids, top, runs)
     return kept
+
+
+def _supply_events_from(mocked_ids: set[RunId], top: History, runs: list[History]) -> None:
+    """Make the test itself supply the events that ``runs`` got from the mocked descendants of ``top``.
+
+    Suppose that child A has signalled child B. That event of B is marked as `derived`: a test need not send the signal,
+    since A will. But if A is mocked, it sends nothing, so the mark must go.
+    """
+    mocked_events = (
+        e for _, run in top.tree() if run.trace.run_id in mocked_ids for e in run.trace.events
+    )
+    # `RunAsked` records a message to another run.
+    sent = {each.id for each in mocked_events if isinstance(each, h.RunAsked)}
+    for each in runs:
+        each.derived -= {*_exchanged_with(each, mocked_ids, sent)}
 
 
 def _exchanged_with(run: History, others: set[RunId], sent: set[str]) -> Iterator[int]:
