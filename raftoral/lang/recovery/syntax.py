@@ -123,7 +123,8 @@ class Explanation:
         edits = guess.edits or self._cut(error)
         if not edits:
             return False
-        # A cut must move the error forward. Otherwise the same error would come again.
+        # A cut must move the error forward, or the same error would come again. An error at the very end of the text
+        # (`left_before` is 0) is exempt.
         is_cut, left_before = not guess.edits, len(self._text) - error.at
         if is_cut and self._remaining(edits) >= left_before > 0:
             return False
@@ -310,6 +311,7 @@ class Explanation:
             fixes or first.help or first.code in (_INVALID, _UNMATCHED_BRACKET) or is_likely_habit
         )
         if not is_explained:
+            # For a habit, find the construct in the repaired line, since the source has another language's syntax.
             if first.is_habit:
                 text, at = group.written, len(group.written)
             else:

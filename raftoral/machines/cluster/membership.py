@@ -239,7 +239,6 @@ def _put_groups(txn: Transaction, targets: dict[GroupId, list[NodeId]]) -> None:
         # A target voter is no longer a learner, a former seat or a moved-out node.
         for prefix in (_LEARNERS, _FORMER_SEATS, _MOVED_OUT):
             _drop_members(txn, prefix, group, members)
-        # The member that the group was growing by is no longer wanted.
         incoming = management.incoming_node(txn, group)
         learners = management.members_of(txn, _LEARNERS, group)
         # If the node that the group was growing by is no longer a target member, stop waiting for it to catch up.
@@ -394,7 +393,7 @@ def remove_node(txn: Transaction, command: commands.RemoveNode) -> tuple[Result,
             f"node {command.node} is the last one {last}, and a cluster needs one; to "
             "discard the cluster, stop the node and delete its data folder"
         )
-    # `command.living` are the nodes that count as alive when the replacements are chosen.
+    # Choose the voters that take its place. `command.living` are the nodes that count as alive for that choice.
     after = management.voters_after_removal(txn, command.node, command.living)
     # The voters of group 0 are not stored, but derived from the nodes.
     del after[MANAGEMENT]

@@ -13,6 +13,9 @@ verdict on a step that is not held. The owner checks those first, and ``checked`
 A step can also have *ended* while it was *in doubt*: it may have done its work, as when its run was cancelled during
 the attempt. It is listed too, but cannot be attempted again. A verdict then removes it from the list (`_close`), and is
 remembered for a retry of the run.
+
+``context.supports(feature)`` is false for a log entry from before the cluster had that feature. Such an entry must have
+the effect that it had then, or replicas would differ.
 """
 
 from __future__ import annotations
@@ -150,6 +153,7 @@ def _close(
     # `key_generation` then differs from `hold.keys`, the value that it had when the listed step ran.
     is_in_current_history = hold.keys == run.key_generation
     may_be_awaited = run.live and hold.in_doubt and is_in_current_history
+    # Only a run with the flag `keeps_doubt` waits for such a verdict. Those from before release 3.0 lack it.
     if may_be_awaited and runs.rules_of(context.txn, run).keeps_doubt:
         _tell_waiting_run(context, run, hold, command)
         return ok_result("closed")

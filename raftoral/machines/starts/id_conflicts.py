@@ -18,6 +18,7 @@ same child id. So a run has a *lineage*, which tells it from others with its id:
 ancestor, for example.
 
 `raftoral.machines.starts.starting` calls these functions, and creates the run that replaces another.
+``context.supports(feature)`` is false for a log entry from before the cluster had that feature.
 """
 
 from __future__ import annotations
@@ -155,10 +156,11 @@ def is_of_earlier_run(existing: Run, command: commands.StartRun) -> bool:
     # The child has a lineage, so the two can be compared.
     if lineage.is_inherited(existing):
         return lineage.of_top_level(lineage.of_run(existing)) != top_level
-    # From here on, the child has no lineage, so an old release has started it. With `from_heir`, the new parent is in a
-    # Raft group that was added to the cluster later than that, and so cannot be the child's parent.
+    # The child has no lineage, so an old release has started it. Two other signs can show that it is a leftover.
+    # First, the new parent's Raft group was added to the cluster after that release (`from_heir`).
     if command.from_heir:
         return True
+    # Second, the child has started before the top-level run, and so cannot descend from it.
     is_older = _is_start_time(top_level) and existing.started_at < int(top_level)
     return is_older and command.policy == JOIN and is_of_old_parent(existing, command)
 
@@ -182,6 +184,7 @@ def join(
     context: CommandContext, existing: Run, command: commands.StartRun, parent: Parent | None
 ) -> Result:
     """Join an existing run. A parent that awaits it is sent its end, even if that was sent before."""
+    # If a message from another group has brought this start, the run is not purged while a duplicate may still arrive.
     run = send_queue.with_origin(context, existing)
     if parent is not None and parent.awaited:
         run = _report_again(

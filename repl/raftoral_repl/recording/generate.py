@@ -215,6 +215,7 @@ def _comparable_outcomes(
 ) -> dict[str, tuple[Any, ...]]:
     """Return the `_outcomes` of a test. If it may go further than the history, only those that are ``expected``."""
     actual = _outcomes(settled, tree, stops=stops)
+    # The history has stopped at a bug, or waits for nothing. The test may then take steps that the history lacks.
     if tree.may_go_further:
         return {subject: actual[subject] for subject in expected if subject in actual}
     return actual
@@ -244,6 +245,7 @@ def with_testable_children(top: History) -> History:
     The test mocks the others. A mock stands for a workflow by its name, so if one child needs a mock, all children of
     the same workflow get it.
     """
+    # A *local* run was started in the debugger, and not recorded on a cluster.
     steps = () if top.is_local else Tree(top).mocked_steps.values()
     mocked = {each.name for each in steps if isinstance(each.wait, ChildWait)}
 
