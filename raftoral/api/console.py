@@ -125,21 +125,25 @@ class Console:
                 if page.headers[KNOWN] == request.headers.get(KNOWN):
                     return Response(status_code=204, headers=HEADERS)
         except Exception as error:
-            status = status_of(error) if isinstance(error, RaftoralError) else 500
-            variables = _common_variables(request, live=False) | {
-                "status": status,
-                **problem_of(error, f"page {name}"),
-            }
-            response = HTMLResponse(
-                await (await self._load_renderer()).render_page("problem", variables),
-                status,
-                HEADERS,
-            )
-            # The token in the cookie is no longer valid, so sign the browser out.
-            if isinstance(error, Unauthenticated) and access.cookie_token(request):
-                _set_cookie(request, response, "")
-            return response
+            return await self._error_page(name, request, error)
         return page
+
+    async def _error_page(self, name: str, request: Request, error: Exception) -> Response:
+        """Return the page that says why the page ``name`` cannot be shown."""
+        status = status_of(error) if isinstance(error, RaftoralError) else 500
+        variables = _common_variables(request, live=False) | {
+            "status": status,
+            **problem_of(error, f"page {name}"),
+        }
+        response = HTMLResponse(
+            await (await self._load_renderer()).render_page("problem", variables),
+            status,
+            HEADERS,
+        )
+        # The token in the cookie is no longer valid, so sign the browser out.
+        if isinstance(error, Unauthenticated) and access.cookie_token(request):
+            _set_cookie(request, response, "")
+        return response
 
     async def go_to_run(self, request: Request) -> Response:
         """Redirect to the page of a run. Spaces around its id are dropped, unless a run has just that id."""
@@ -161,16 +165,10 @@ class Console:
         """
         caller = request.state.caller = await access.caller_of(self._node, request)
         query = _query_for(caller, name, request.query_params)
-        # `spec` declares an operation, and `spec.need` is the permission that it requires. If it has a `target`, that
-        # permission can be granted for one workflow: a caller who may list only `refund` can open `?workflow=refund`.
-        main = BY_NAME[_MAIN_OPERATIONS.get(name, "status")].spec
-        workflow = query.get("workflow", "") if main.target else ""
-        caller.require(main.need(workflow))
+        caller.require(_need_of_page(name, query))
         render, read = await self._load_renderer(), partial(self._read, request)
         variables = _common_variables(request, live=live)
-        # Templates build their links from this. An open list of runs polls with `top`, a time, so that runs which start
-        # later do not shift its rows. A link must not inherit that limit.
-        variables["query"] = {key: text for key, text in query.items() if key != "top"}
+        variables["query"] = _query_for_links(query)
         # The cluster's clock may be set ahead, as in development. Every page shows its times by that clock, so it is
         # read whatever the caller's scopes.
         variables["clock"] = clock = await self._node.show_clock()
@@ -202,13 +200,31 @@ class Console:
         await self._authorize(caller, method, args, kwargs)
         # A filter on values that the caller may not see would let it guess them.
         caller.check_filter(kwargs.get("where", ""))
-        # The cache holds tasks, so that viewers can share a read that is still running. An entry is removed here and
-        # added again below, which keeps the least recently used one first.
-        key, now = (method, args, *kwargs.items(), cache_key), time.monotonic()
-        started, task = self._cache.pop(key, (now, None))
         # The page's script sends this header after an operator's action, whose effect a cached read would not show.
-        wants_fresh = not max_age_s or request.headers.get("x-raftoral-fresh")
-        if wants_fresh or _is_stale(task, now - started, max_age_s):
+        wants_fresh = bool(request.headers.get("x-raftoral-fresh"))
+        task = self._task_for(method, args, kwargs, cache_key, max_age_s, wants_fresh=wants_fresh)
+        try:
+            # Other viewers may wait for a cached read, so one that leaves must not cancel it.
+            result, _duration_s = await (asyncio.shield(task) if max_age_s else task)
+            return caller.redacted(result)
+        except RaftoralError as error:
+            raise caller.redacted_error(error) from None
+
+    def _task_for(
+        self,
+        method: Method,
+        args: Any,
+        kwargs: Any,
+        cache_key: object,
+        max_age_s: float,
+        *,
+        wants_fresh: bool,
+    ) -> asyncio.Task[tuple[object, float]]:
+        """Return the task of a read: the cached one, which may still be running, or else a new one."""
+        key, now = (method, args, *kwargs.items(), cache_key), time.monotonic()
+        # The entry is removed here and added again below, which keeps the least recently used one first.
+        started, task = self._cache.pop(key, (now, None))
+        if wants_fresh or not max_age_s or _is_stale(task, now - started, max_age_s):
             started, task = now, asyncio.create_task(self._timed_call(method, args, kwargs))
             # Retrieve the error, so that asyncio does not log it if every viewer has left.
             task.add_done_callback(lambda done: done.cancelled() or done.exception())
@@ -217,27 +233,21 @@ class Console:
             self._cache[key] = started, task
             if len(self._cache) > CACHE_SIZE:
                 del self._cache[next(iter(self._cache))]
-        try:
-            # Other viewers may wait for a cached read, so one that leaves must not cancel it.
-            result, _duration_s = await (asyncio.shield(task) if max_age_s else task)
-            return caller.redacted(result)
-        except RaftoralError as error:
-            raise caller.redacted_error(error) from None
+        return task
 
     async def _authorize(
         self, caller: access.Caller, method: Method, args: Any, kwargs: Any
     ) -> None:
         """Raise `Forbidden` unless the caller may make the request that one of the node's methods stands for."""
-        # `method` has one of three forms. The class of an operation is checked as that request. The name of a node's
-        # method is checked as its operation, or needs the scope `read` if it has none. A function that takes the node
-        # is checked as the operation `history`.
-        name = _OPERATIONS.get(method, method) if isinstance(method, str) else "history"
         if isinstance(method, type):
             await caller.require_for(method(*args, **kwargs), self._node._perform)  # noqa: SLF001
-        elif name not in BY_NAME:
-            caller.require(Need("read"))
-        else:
+            return
+        # A function has no operation of its own, and needs the permission to read histories.
+        name = _OPERATIONS.get(method, method) if isinstance(method, str) else "history"
+        if name in BY_NAME:
             caller.require(_need(name, _target_of(name, args, kwargs)))
+        else:
+            caller.require(Need("read"))
 
     async def _timed_call(self, method: Method, args: Any, kwargs: Any) -> tuple[object, float]:
         """Call the node's ``method``, and return its result and duration in seconds."""
@@ -290,6 +300,13 @@ def _need(operation: str, target: str = "") -> Need:
     return BY_NAME[operation].spec.need(target)
 
 
+def _need_of_page(page: str, query: Mapping[str, str]) -> Need:
+    """Return the permission that a page requires. A caller who may list only `refund` can open `?workflow=refund`."""
+    spec = BY_NAME[_MAIN_OPERATIONS.get(page, "status")].spec
+    # Only an operation with a `target` can be granted for a single workflow.
+    return spec.need(query.get("workflow", "") if spec.target else "")
+
+
 def _target_of(operation: str, args: Any, kwargs: Any) -> str:
     """Return what a call of a node's method is about, such as a workflow's name; empty if nothing.
 
@@ -308,6 +325,15 @@ def _query_for(caller: access.Caller, page: str, query: Mapping[str, str]) -> Ma
     if query.get("workflow") or not workflows or caller.has(_need(operation)):
         return query
     return {**query, "workflow": workflows[0]}
+
+
+def _query_for_links(query: Mapping[str, str]) -> dict[str, str]:
+    """Return the parameters that the links on a page inherit.
+
+    An open list of runs polls with ``top``, a time, so that runs which start later do not shift its rows. A link must
+    not have that limit.
+    """
+    return {name: text for name, text in query.items() if name != "top"}
 
 
 def _is_stale(
@@ -335,7 +361,7 @@ def _common_variables(request: Request, *, live: bool) -> dict[str, Any]:
     return {
         "base": _base_path(request),
         "reader": getattr(request.state, "caller", None),
-        "query": {name: text for name, text in request.query_params.items() if name != "top"},
+        "query": _query_for_links(request.query_params),
         "now": time.time_ns() // 10**6,
         "nodes": [],
         "clock": None,

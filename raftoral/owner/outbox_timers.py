@@ -77,10 +77,9 @@ def obstacle_of(core: OwnerState, reader: Reader, replay: Replay) -> Obstacle | 
     ]
     if racing:
         earliest = min(racing)
+        is_waiting = not _is_outbox_read_up_to(core, earliest)
         # That timer holds the run up only if the run has no other work, and no timer that is due before it.
-        if not _is_outbox_read_up_to(core, earliest) and restored_timers.is_next_input(
-            core, reader, replay, earliest
-        ):
+        if is_waiting and restored_timers.is_next_input(core, reader, replay, earliest):
             return UNREAD
     return UNREAD_BEFORE_MESSAGE if _blocks_message(core, reader, replay) else None
 

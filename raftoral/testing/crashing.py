@@ -187,8 +187,8 @@ def _run_with_crash(
         return plan.run(prepare)
     except RunHeld as held:
         # A step is *held* when it waits for an operator. That is correct if the crash has interrupted an at-most-once
-        # step. No baseline is needed to tell that, since the crashed run's own events show which steps are such.
-        if _was_interrupted(events, events):
+        # step. The crashed run's own events show which steps are such, so they stand in for the baseline.
+        if _was_interrupted(baseline=events, crashed=events):
             return None
         raise AssertionError(f"after a crash {where}: {held}") from None
     except NonDeterminismError as error:
@@ -358,9 +358,7 @@ def _describe_difference(baseline: Sequence[Event], crashed: Sequence[Event]) ->
     for left, right in zip(expected, actual, strict=False):
         if encode_for_comparison([left]) != encode_for_comparison([right]):
             # If the short descriptions hide the difference, show the whole events.
-            looks_equal = describe(strip_lost_attempts(left)) == describe(
-                strip_lost_attempts(right)
-            )
-            show = repr if looks_equal else describe
+            left_text, right_text = (describe(strip_lost_attempts(each)) for each in (left, right))
+            show = repr if left_text == right_text else describe
             return f"  without it: {show(left)}\n  with it:    {show(right)}"
     return f"  {len(expected)} events without the crash, {len(actual)} with it"

@@ -73,6 +73,7 @@ from raftoral.transactions.watermarks import Watermark
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Sequence
+    from datetime import timedelta
 
     from raftoral.replay.effects import Span
     from raftoral.runtime.node import Local
@@ -267,8 +268,6 @@ class Service:
             register_advice=self._register_advice,
             is_watched=self.watched is not None,
         )
-        # `logged` is the class of the error that was logged last, so that an outage is not logged at each pass.
-        is_first_pass, logged = True, ""
         listener = hints.Listener(self._source.database)
         watermark = Watermark(node, caller)
 
@@ -288,34 +287,49 @@ class Service:
 
         record.set_lag(0)
         try:
-            while True:
-                try:
-                    delay = await record.watch(one_pass())
-                except Exception as error:
-                    questions.note_failure()
-                    if type(error).__name__ != logged:
-                        cause = await self._explain(caller, error)
-                        log.warning("the outbox is not being delivered: %s", cause)
-                    logged, delay = type(error).__name__, relay.RETRY_S
-                else:
-                    record.set_lag((wall_ms() - delivery.done_until) / 1000)
-                    caller.reset_deadline()
-                    if logged:
-                        log.info("the outbox is being delivered again")
-                    logged = ""
-                    # The timers of restored runs wait for this report, and so for the rows that may beat them.
-                    if is_first_pass and not delivery.awaits_reactions:
-                        await _report_first_pass(node)
-                        is_first_pass = False
-                # A new row may end the pause early, unless the database fails, or passes are expensive.
-                if logged or delay > relay.POLL_S:
-                    await asyncio.sleep(delay)
-                else:
-                    await listener.pause(delay)
+            await self._repeat_passes(node, one_pass, delivery, caller, questions, record, listener)
         finally:
             listener.close()
             answering.cancel()
             await caller.close()
+
+    async def _repeat_passes(
+        self,
+        node: Local,
+        one_pass: Callable[[], Awaitable[float]],
+        delivery: relay.Relay,
+        caller: BackgroundCaller,
+        questions: Questions,
+        record: background.TaskRecord,
+        listener: hints.Listener,
+    ) -> None:
+        """Call ``one_pass`` for ever, with pauses, and report its failures and its progress."""
+        # `logged` is the class of the error that was logged last, so that an outage is not logged at each pass.
+        is_first_pass, logged = True, ""
+        while True:
+            try:
+                delay = await record.watch(one_pass())
+            except Exception as error:
+                questions.note_failure()
+                if type(error).__name__ != logged:
+                    cause = await self._explain(caller, error)
+                    log.warning("the outbox is not being delivered: %s", cause)
+                logged, delay = type(error).__name__, relay.RETRY_S
+            else:
+                record.set_lag((wall_ms() - delivery.done_until) / 1000)
+                caller.reset_deadline()
+                if logged:
+                    log.info("the outbox is being delivered again")
+                logged = ""
+                # The timers of restored runs wait for this report, and so for the rows that may beat them.
+                if is_first_pass and not delivery.awaits_reactions:
+                    await _report_first_pass(node)
+                    is_first_pass = False
+            # A new row may end the pause early, unless the database fails, or passes are expensive.
+            if logged or delay > relay.POLL_S:
+                await asyncio.sleep(delay)
+            else:
+                await listener.pause(delay)
 
     async def _explain(self, caller: BackgroundCaller, error: Exception) -> str:
         """Describe an error, or its cause if that is a missing table."""
@@ -327,28 +341,11 @@ class Service:
 
     async def _purge(self, node: Local, caught_up: asyncio.Event, claim: OutboxClaim) -> None:
         """Delete old rows about once an hour, until cancelled."""
-        age, loop, every_s = self._purge_after, asyncio.get_running_loop(), PURGE_EVERY_S
+        age, every_s = self._purge_after, PURGE_EVERY_S
         caller = BackgroundCaller(self._source, SCAN_RESPONSE_S)
         record = self._new_record(node, background.PURGE)
         assert age is not None
-
-        def purge(database: Database) -> None:
-            # `purge` is synchronous, so it submits the node's coroutine to the event loop, and waits for that.
-            def call_node(method: str, run_id: str) -> Any:
-                response = getattr(node, method)(run_id)
-                return database.wait(asyncio.run_coroutine_threadsafe(response, loop))
-
-            try:
-                if _commits_wait(database):  # Each purge would leave another session waiting.
-                    raise NotReplicated
-                # The table `results` stores the results of transactional activities. It has no columns if it does not
-                # exist.
-                if database.columns("results"):
-                    with primaries.unless_read_only():
-                        purging.purge(database, call_node, age, is_watched=self.watched is not None)
-            finally:
-                database.disconnect()
-
+        purge = partial(self._purge_once, node, asyncio.get_running_loop(), age)
         try:
             await caught_up.wait()  # A restored cluster needs the rows that it has lost.
             while True:
@@ -372,6 +369,27 @@ class Service:
                     caller.reset_deadline()
         finally:
             await caller.close()
+
+    def _purge_once(
+        self, node: Local, loop: asyncio.AbstractEventLoop, age: timedelta, database: Database
+    ) -> None:
+        """Delete the rows that are older than ``age``, and no longer needed."""
+
+        # This code is synchronous, so it submits the node's coroutine to the event loop, and waits for that.
+        def call_node(method: str, run_id: str) -> Any:
+            response = getattr(node, method)(run_id)
+            return database.wait(asyncio.run_coroutine_threadsafe(response, loop))
+
+        try:
+            # The purge's commit would wait for the standby too, so each try would leave another session hanging.
+            if _commits_wait(database):
+                raise NotReplicated
+            has_results_table = bool(database.columns("results"))
+            if has_results_table:
+                with primaries.unless_read_only():
+                    purging.purge(database, call_node, age, is_watched=self.watched is not None)
+        finally:
+            database.disconnect()
 
 
 def _commits_wait(database: Database) -> bool:

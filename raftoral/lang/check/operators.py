@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from datetime import datetime, timedelta
 from decimal import Decimal
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftoral.lang.check.nodes import Node, Typed, const, do
 from raftoral.lang.check.timestamps import mismatch_advice
@@ -246,11 +246,12 @@ def report_unsupported(checker: Expressions, node: ast.Binary, left: Type, right
             return UNKNOWN, const(None)
     message = f"`{operator}` is not supported for {show(left)} and {show(right)}"
     label = f"{show(left)} {operator} {show(right)}"
-    # If one side is a timestamp and the other a string or an int, this advises how to write a timestamp.
+    # If one side is a timestamp and the other a string or an int, this advises how to write a timestamp. It has `fixes`
+    # if the string is a valid one, as in `t - "2026-05-01T12:00:00Z"`. In `t + 5`, the advice would mislead, since the
+    # 5 is more likely meant as a duration.
     advice, fixes = mismatch_advice((node.left, left), (node.right, right))
-    if operator not in _ORDER and not (operator == "-" and fixes):
-        # That advice fits a comparison, and `t - "2026-05-01T12:00:00Z"`, where the string is a valid timestamp and so
-        # has a fix. Elsewhere it would mislead: in `t + 5`, the 5 is more likely meant as a duration.
+    means_timestamp = operator in _ORDER or (operator == "-" and fixes)
+    if not means_timestamp:
         advice, fixes = (), ()
     help_ = (
         advice
@@ -324,7 +325,15 @@ def literal_type(value: Value) -> Type:
     return _LITERALS[type(value)]
 
 
-def resolve_operator(operator: str, left: Type, right: Type) -> tuple[Type, str, bool] | None:
+class Resolved(NamedTuple):
+    """How to apply an operator: the type of its result, its primitive, and whether that takes the right side first."""
+
+    kind: Type
+    primitive: str
+    swapped: bool = False
+
+
+def resolve_operator(operator: str, left: Type, right: Type) -> Resolved | None:
     """Return the result type, the primitive and whether to swap the operands, or None if unsupported.
 
     Operands are swapped where one primitive serves both orders: ``3 * price`` runs as ``price * 3``. For two amounts,
@@ -336,58 +345,58 @@ def resolve_operator(operator: str, left: Type, right: Type) -> tuple[Type, str,
         return _resolve_numeric(operator, left, right)
     match left, operator, right:
         case Simple("string"), "+", Simple("string"):
-            return STRING, "concat", False
+            return Resolved(STRING, "concat")
         case ListType(), "+", ListType():
             kind = common_type(left, right)
-            return None if kind is None else (kind, "concat.list", False)
+            return None if kind is None else Resolved(kind, "concat.list")
         case MoneyType(a), "+" | "-", MoneyType(b):
             if a and b and a != b:
                 return None
-            return MoneyType(a or b), "add.money" if operator == "+" else "sub.money", False
+            return Resolved(MoneyType(a or b), "add.money" if operator == "+" else "sub.money")
         case MoneyType(a), "/", MoneyType(b):
-            return None if a and b and a != b else (DECIMAL, "ratio.money", False)
+            return None if a and b and a != b else Resolved(DECIMAL, "ratio.money")
         case MoneyType(), "*" | "/", _ if is_number(right):
-            return left, "mul.money" if operator == "*" else "div.money", False
+            return Resolved(left, "mul.money" if operator == "*" else "div.money")
         case _, "*", MoneyType() if is_number(left):
-            return right, "mul.money", True
+            return Resolved(right, "mul.money", swapped=True)
         case Simple("duration"), "+" | "-", Simple("duration"):
-            return DURATION, "add.duration" if operator == "+" else "sub.duration", False
+            return Resolved(DURATION, "add.duration" if operator == "+" else "sub.duration")
         case Simple("duration"), "*" | "/", Simple("int"):
-            return DURATION, "mul.duration" if operator == "*" else "div.duration", False
+            return Resolved(DURATION, "mul.duration" if operator == "*" else "div.duration")
         case Simple("int"), "*", Simple("duration"):
-            return DURATION, "mul.duration", True
+            return Resolved(DURATION, "mul.duration", swapped=True)
         case Simple("duration"), "//", Simple("duration"):
-            return INT, "ratio.duration", False
+            return Resolved(INT, "ratio.duration")
         case Simple("timestamp"), "+" | "-", Simple("duration"):
             name = "shift.timestamp" if operator == "+" else "back.timestamp"
-            return TIMESTAMP, name, False
+            return Resolved(TIMESTAMP, name)
         case Simple("timestamp"), "-", Simple("timestamp"):
-            return DURATION, "since.timestamp", False
+            return Resolved(DURATION, "since.timestamp")
         case _:
             return None
 
 
-def _resolve_numeric(operator: str, left: Type, right: Type) -> tuple[Type, str, bool] | None:
+def _resolve_numeric(operator: str, left: Type, right: Type) -> Resolved | None:
     names = {"+": "add", "-": "sub", "*": "mul", "/": "div", "//": "floordiv", "%": "mod"}
     name = names.get(operator)
     if name is None:
         return None
     both_ints = left == right == INT
     if operator in ("//", "%"):
-        return (INT, f"{name}.int", False) if both_ints else None
+        return Resolved(INT, f"{name}.int") if both_ints else None
     # `/` gives a decimal even for two ints.
     if both_ints and operator != "/":
-        return INT, f"{name}.int", False
-    return DECIMAL, f"{name}.decimal", False
+        return Resolved(INT, f"{name}.int")
+    return Resolved(DECIMAL, f"{name}.decimal")
 
 
-def _resolve_comparison(name: str, left: Type, right: Type) -> tuple[Type, str, bool] | None:
+def _resolve_comparison(name: str, left: Type, right: Type) -> Resolved | None:
     match left, right:
         case MoneyType(a), MoneyType(b):
-            return None if a and b and a != b else (BOOL, f"{name}.money", False)
+            return None if a and b and a != b else Resolved(BOOL, f"{name}.money")
         case _ if is_number(left) and is_number(right):
-            return BOOL, name, False
+            return Resolved(BOOL, name)
         case _ if left == right and is_ordered(left):
-            return BOOL, name, False
+            return Resolved(BOOL, name)
         case _:
             return None

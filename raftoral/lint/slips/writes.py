@@ -47,40 +47,43 @@ def check(code: Code) -> Found:
     """Yield the slips of one function."""
     yield from _check_rebinding(code)
     for node in code.nodes:
-        match node:
-            case ast.Attribute(owner, "value", ast.Store()) if _is_checkpoint(code, owner):
-                yield (
-                    node,
-                    "this does not record the value",
-                    f"write `yield from {ast.unparse(owner)}.set(...)`",
-                )
-            # `Compute(key, function, ...)`.
-            case ast.Call(callee, [_, function, *_]) if code.library_name(callee) == "Compute":
-                for name in sorted(_changed_by_step(code, function)):
-                    yield function, _LOST_CHANGE.format(name), _FIX
-                yield from _check_capture(code, node, function)
-            # `step.compensate(function)`: a saga calls that function later, if it must undo the step.
-            case ast.Call(ast.Attribute(_, "compensate"), [function, *_]) if code.names.effect(
-                node
-            ):
-                yield from _check_capture(code, node, function, is_deferred=True)
-            case ast.Call(ast.Attribute(_, "idempotency_key"), [ast.Constant() as key]) if (
-                code.names.effect(node)
-            ):
-                yield (
-                    key,
-                    "all runs share this key, so the service does the work only once",
-                    "build it from the run's data, or use the default key",
-                )
-            # A call of an inner generator. Its body reads the loop's variables only once it is iterated.
-            case ast.Call(callee) if code.names.kind(node) == "flow":
-                if getattr(code.names.target(callee), "is_generator", False):
-                    yield from _check_capture(code, node, callee)
-            case _:
-                pass
+        yield from _check_node(code, node)
         changed = _changed_object(node)
         if isinstance(changed, ast.Attribute) and _is_shared(code, changed):
             yield changed, f"all runs share the class's `{changed.attr}`", "create it in `__init__`"
+
+
+def _check_node(code: Code, node: ast.AST) -> Found:
+    """Yield the slips of an assignment to a checkpoint's value, or of a call that describes steps."""
+    match node:
+        case ast.Attribute(owner, "value", ast.Store()) if _is_checkpoint(code, owner):
+            yield (
+                node,
+                "this does not record the value",
+                f"write `yield from {ast.unparse(owner)}.set(...)`",
+            )
+        # `Compute(key, function, ...)`.
+        case ast.Call(callee, [_, function, *_]) if code.library_name(callee) == "Compute":
+            for name in sorted(_changed_by_step(code, function)):
+                yield function, _LOST_CHANGE.format(name), _FIX
+            yield from _check_capture(code, node, function)
+        # `step.compensate(function)`: a saga calls that function later, if it must undo the step.
+        case ast.Call(ast.Attribute(_, "compensate"), [function, *_]) if code.names.effect(node):
+            yield from _check_capture(code, node, function, is_deferred=True)
+        case ast.Call(ast.Attribute(_, "idempotency_key"), [ast.Constant() as key]) if (
+            code.names.effect(node)
+        ):
+            yield (
+                key,
+                "all runs share this key, so the service does the work only once",
+                "build it from the run's data, or use the default key",
+            )
+        # A call of an inner generator. Its body reads the loop's variables only once it is iterated.
+        case ast.Call(callee) if code.names.kind(node) == "flow":
+            if getattr(code.names.target(callee), "is_generator", False):
+                yield from _check_capture(code, node, callee)
+        case _:
+            pass
 
 
 def check_arguments(code: Code) -> Iterator[tuple[tuple[ast.AST, str, str], bool]]:
@@ -165,22 +168,27 @@ def _check_rebinding(code: Code) -> Found:
         for node in later:
             if not isinstance(node, ast.Assign) or _is_checkpoint(code, node):
                 continue
-            # `approved = approved.value` or `approved = None` gives the handle up on purpose.
-            is_unwrapped = ast.unparse(node.value) in ("None", f"{name}.value", f"{name}.get()")
-            # Does later code use `approved.set` or `approved.value`?
-            stays_handle = any(
-                each.lineno > (node.end_lineno or 0)
-                and getattr(code.parents[each], "attr", "") in ("set", "value")
-                for each in code.reads[name]
-            )
-            # Then the new value may be another checkpoint, as in `approved = other`. A constant cannot be one.
-            may_be_checkpoint = stays_handle and not isinstance(node.value, ast.Constant)
-            if not (is_unwrapped or may_be_checkpoint):
+            if not _may_be_deliberate(code, name, node):
                 yield (
                     node,
                     "this replaces the variable, and does not set the checkpoint",
                     f"write `yield from {name}.set(...)`",
                 )
+
+
+def _may_be_deliberate(code: Code, name: str, assignment: ast.Assign) -> bool:
+    """Return whether an assignment to the variable of a checkpoint may be meant to replace its handle."""
+    # `approved = approved.value` or `approved = None` gives the handle up on purpose.
+    if ast.unparse(assignment.value) in ("None", f"{name}.value", f"{name}.get()"):
+        return True
+    # If later code uses `approved.set` or `approved.value`, the new value may be another checkpoint, as in
+    # `approved = other`. A constant cannot be one.
+    stays_handle = any(
+        each.lineno > (assignment.end_lineno or 0)
+        and getattr(code.parents[each], "attr", "") in ("set", "value")
+        for each in code.reads[name]
+    )
+    return stays_handle and not isinstance(assignment.value, ast.Constant)
 
 
 def _changed_object(node: ast.AST) -> ast.expr | None:
@@ -294,23 +302,34 @@ def _changed_by_step(code: Code, function: ast.expr) -> set[str]:
     # are left to `check_arguments`.
     changed = _changed_by_call(code, function, args=[], keywords=[])
     if (closure := _closure(code, function)) is not None:
-        # The step is a lambda or an inner function. Collect what it changes: directly, by assigning a `nonlocal`, and
-        # through the calls in it.
-        inside = _changed_in(closure) | (_nonlocals(closure) & _assigned(closure))
-        for call in ast.walk(closure):
-            if isinstance(call, ast.Call):
-                inside |= _changed_by_call(code, call.func, call.args, call.keywords)
-                # It calls another closure, which can reach the workflow's variables without an argument.
-                if (inner := _closure(code, call.func)) is not None:
-                    changed |= (_changed_in(inner) | _nonlocals(inner)) & _free_variables(inner)
-        # Leave out the closure's own variables.
-        changed |= inside & _free_variables(closure)
+        changed |= _changed_by_closure(code, closure)
     return {name for name in changed if _is_of_workflow(code, name)}
+
+
+def _changed_by_closure(code: Code, closure: ast.AST) -> set[str]:
+    """Return the variables around a lambda or an inner function that it changes, by itself or through its calls."""
+    changed = _changed_in(closure) | (_nonlocals(closure) & _assigned(closure))
+    # A closure that it calls can reach the workflow's variables without an argument.
+    by_other_closures: set[str] = set()
+    for call in ast.walk(closure):
+        if isinstance(call, ast.Call):
+            changed |= _changed_by_call(code, call.func, call.args, call.keywords)
+            if (other := _closure(code, call.func)) is not None:
+                by_other_closures |= (_changed_in(other) | _nonlocals(other)) & _free_variables(
+                    other
+                )
+    return (changed & _free_variables(closure)) | by_other_closures
 
 
 def _is_of_workflow(code: Code, variable: str) -> bool:
     """Return whether a variable belongs to a generator, which is the workflow or a helper that takes steps."""
     return (owner := code.owner_of(variable)) is not None and owner.function.is_generator
+
+
+def _yields_any(loop: ast.AST, variables: set[str]) -> bool:
+    """Return whether a `yield` in a loop mentions one of the variables."""
+    yields = (each for each in ast.walk(loop) if isinstance(each, ast.Yield | ast.YieldFrom))
+    return any(getattr(part, "id", "") in variables for each in yields for part in ast.walk(each))
 
 
 def _check_capture(
@@ -336,13 +355,8 @@ def _check_capture(
             stored_in = _assigned(node) | (_changed_in(node) - {""})
         # Only a loop that contains the closure's definition counts.
         elif isinstance(node, _LOOPS) and closure in ast.walk(node):
-            yields = (
-                each for each in ast.walk(node) if isinstance(each, ast.Yield | ast.YieldFrom)
-            )
             # The step also runs in time if the variable that holds it is yielded inside the loop.
-            if not is_deferred and any(
-                getattr(part, "id", "") in stored_in for each in yields for part in ast.walk(each)
-            ):
+            if not is_deferred and _yields_any(node, stored_in):
                 return
             for name in sorted(_assigned(node) & _free_variables(closure)):
                 yield (

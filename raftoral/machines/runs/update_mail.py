@@ -73,15 +73,11 @@ def update(context: CommandContext, command: commands.Update) -> Result:
         raise Refused("run_ended", outlived_message(run.id, command.update_id))
     response = _stored_response(context.txn, run, command.update_id)
     if response is not None:
-        # `is_accepted` is the record's `ok`: False means that `data` is a refusal.
-        is_accepted, data = response
+        ok, data = response
         # A command's result must fit into one network message. So the caller reads a large response from the state.
-        is_large = len(data) > EVENT_BYTES_MAX
-        return (
-            ok_result("seen")
-            if is_large
-            else ok_result(*results.Updated("answered", is_accepted, data))
-        )
+        if len(data) > EVENT_BYTES_MAX:
+            return ok_result("seen")
+        return ok_result(*results.Updated("answered", ok, data))
     if seen.unanswered:
         return ok_result("unanswered", unanswered_message(run.id, command.update_id, seen))
     if not run.live:
@@ -97,7 +93,7 @@ def is_duplicate_update_with_start(
     if seen is None:
         return False
     _check_same_update(context, run, seen, command)
-    return seen.with_start or seen.ok is not None or bool(seen.accepted)
+    return seen.with_start or _was_received(seen)
 
 
 def deliver_update_with_start(
@@ -118,6 +114,11 @@ def deliver_update_with_start(
         with_start=True,
     )
     mail.deliver(context, run, UPDATE, seen, update_id, command.payload, bounded=bounded)
+
+
+def _was_received(seen: MessageRecord) -> bool:
+    """Return whether the workflow has ever responded to an update, refused it, or accepted it to respond later."""
+    return seen.ok is not None or bool(seen.accepted)
 
 
 def _check_same_update(
@@ -179,11 +180,12 @@ def store_response(
         if type(packed) is Encoded
         else pack(value, floats=True, bytes_max=EVENT_BYTES_MAX)
     )
-    if not seen.accepted or seen.response is None:
+    # Suppose that the code accepted this update and responded, and that the run was then retried and responds again.
+    # The first response stays, since the sender may have acted on it. Only warn if the new one differs.
+    earlier = seen.response if seen.accepted else None
+    if earlier is None:
         conclude_update(context, run, update_id, seen._replace(ok=ok, response=data, unanswered=""))
-    # The code has accepted this update, and had responded before the run was retried. That response stays, since the
-    # sender may have acted on it. Only warn if the new one differs.
-    elif ok != seen.ok or (ok and payload_digest(data) != payload_digest(seen.response)):
+    elif ok != seen.ok or (ok and payload_digest(data) != payload_digest(earlier)):
         text = (
             f"update {seen.name} ({update_id}) has another outcome after the retry, but its sender "
             f"keeps the earlier {'response' if seen.ok else 'refusal'}"
@@ -220,7 +222,7 @@ def reply_to_waiter(context: CommandContext, run_id: RunId, update_id: str) -> N
 def withdraw_update(context: CommandContext, run_id: RunId, update_id: str) -> bool:
     """Remove an update and free its id, unless the run has ever received it. Return whether it was removed."""
     seen = UPDATE.find(context.txn, run_id, update_id)
-    if seen is None or seen.ok is not None or seen.accepted:
+    if seen is None or _was_received(seen):
         return False
     context.txn.delete(UPDATE.mail_key(run_id, seen.name, seen.number))
     context.txn.delete(UPDATE.seen_key(run_id, update_id))
@@ -234,9 +236,11 @@ def refuse_updates(txn: Transaction, run_id: RunId, *, of_any_format: bool) -> N
     Updates stored before format 4 stay in their mailboxes, unless ``of_any_format`` is set.
     """
     for update_id, seen in [*UPDATE.pending(txn, run_id)]:
-        # An update that was answered (`ok`) or `accepted` is in its mailbox only because an earlier retry has put it
-        # back, and it stays. An update from before format 4 has no `log_index`.
-        if seen.ok is None and not seen.accepted and (seen.log_index or of_any_format):
+        # An update that was received is back in its mailbox because an earlier retry has put it there. It stays.
+        if _was_received(seen):
+            continue
+        is_before_format_4 = not seen.log_index
+        if of_any_format or not is_before_format_4:
             txn.delete(UPDATE.mail_key(run_id, seen.name, seen.number))
             UPDATE.put(txn, run_id, update_id, seen._replace(outlived=True))
 
@@ -278,8 +282,8 @@ def answer_of(reader: Reader, run_id: RunId, update_id: str) -> tuple[bool, Valu
     response = None if run is None else _stored_response(reader, run, update_id)
     if response is None:
         return None
-    is_accepted, data = response
-    return is_accepted, unpack_unless_long(data) if is_accepted else unpack(data)
+    ok, data = response
+    return ok, unpack_unless_long(data) if ok else unpack(data)
 
 
 def _stored_response(reader: Reader, run: Run, update_id: str) -> tuple[bool, bytes] | None:

@@ -74,11 +74,8 @@ async def is_repeated_start(
         now, stored = _trim_zeros(now), _trim_zeros(started.input)
         _add_to_message(error, _differing_fields(stored, now))
 
-        # Has the input only lost fields, like `coupon`? Its classes show that. They come from the workflow's
-        # annotations, if this node has the function, and from the caller's objects.
-        code = starts.loader.local_workflow(name, started.version)
-        declared = hints_of(code.function).values() if code else ()
-        if _lacks_only_lost_fields(now, stored, [*declared, *_classes_of(given)]):
+        kinds = _input_types(starts, name, started.version, given)
+        if _lacks_only_lost_fields(now, stored, kinds):
             return True
 
         # Suppose that `total` was an int and has become a float. The first start has stored 2, and this one has 2.0. So
@@ -131,6 +128,13 @@ async def repeated_payload(starts: Starts, histories: Histories, update: Update)
                     return event.value
                 return None
     return None
+
+
+def _input_types(starts: Starts, workflow: str, version: int, given: object) -> list[Any]:
+    """Return the types in a workflow's annotations, if this node has its code, and those of the ``given`` input."""
+    code = starts.loader.local_workflow(workflow, version)
+    declared = hints_of(code.function).values() if code else ()
+    return [*declared, *_classes_of(given)]
 
 
 def _payload_types(starts: Starts, workflow: str, version: int, update: Update) -> list[Any]:

@@ -104,18 +104,23 @@ class Replayed:
         # that the hash does not cover.
         elif started.meaning_hash != code.definition.meaning_hash or run.is_parked:
             self.is_same_code = False
-        # The version that the parent has asked for; 0 means the newest. It is the second choice, after the version that
-        # the child has run on.
         requested = {e.path: e.version for e in run.trace.events if isinstance(e, h.ChildRequested)}
         for path, child in run.children.items():
-            name, version = child.started.name, requested.get(path, 0)
-            # Look for the child's new code in its parent's file, in that file's imports, and then in the project.
-            edited = code.sibling(name, child.started.version) or code.sibling(name, version)
-            if edited is None:
-                edited = code.imported(name, version)
-            if edited is None:
-                edited = self._find(name, child.started.version)
-            self._replay((*route, path), edited or child.trace.code, child.started)
+            child_code = self._code_of_child(child, code, requested.get(path, 0))
+            self._replay((*route, path), child_code, child.started)
+
+    def _code_of_child(self, child: History, parent: Code, requested: int) -> Code:
+        """Return a child's edited code from its parent's file, that file's imports or the project; else its old code.
+
+        ``requested`` is the version that the parent has asked for, or 0 for the newest.
+        """
+        name, ran_on = child.started.name, child.started.version
+        edited = parent.sibling(name, ran_on) or parent.sibling(name, requested)
+        if edited is None:
+            edited = parent.imported(name, requested)
+        if edited is None:
+            edited = self._find(name, ran_on)
+        return edited or child.trace.code
 
     def _first_consequences(self) -> Iterator[tuple[Route, int]]:
         """Yield each run's first kept event whose cause in another run is not kept. Their times may be equal."""
@@ -124,24 +129,20 @@ class Replayed:
         # The ids of the messages whose sending is dropped.
         unsent = {e.id for events in dropped.values() for e in events if isinstance(e, h.RunAsked)}
 
+        def still_closes(parent: Route, child_path: str) -> bool:
+            """Return whether a parent keeps the event by which it closed a child: `ChildAbandoned`, or its own end."""
+            kept = runs[parent].trace.events[: self._counts[parent]]
+            abandoned = {e.path for e in kept if isinstance(e, h.ChildAbandoned)}
+            return child_path in abandoned or not dropped[parent]
+
         def lacks_cause(route: Route, event: h.Event) -> bool:
             match event:
-                # The parent has learned of a child's end. That end is gone if the child loses any event. If the child
-                # has restarted, its last continuation counts.
+                # A child's end is gone if the child, or its last continuation, loses any event.
                 case h.ChildEnded(path) if path in runs[route].children:
-                    # The child's end is dropped if any of its events is.
                     return bool(dropped[self._old.newest_route((*route, path))])
-                # A child is cancelled or terminated. The top-level run, whose route is empty, has no parent to cause
-                # that.
+                # A child is cancelled or terminated. The reason `CLOSED` says that its parent has done that.
                 case h.CancelRequested(reason) | h.RunEnded("terminated", [_, reason, *_]) if route:
-                    # A parent closes its child, with the reason `CLOSED`, by abandoning it or by ending. The cause is
-                    # kept if that `ChildAbandoned` is, or if the parent loses no event, and so keeps its end.
-                    parent, own_path = route[:-1], route[-1]
-                    kept_by_parent = runs[parent].trace.events[: self._counts[parent]]
-                    abandoned = {e.path for e in kept_by_parent if isinstance(e, h.ChildAbandoned)}
-                    is_closed_by_parent = reason == CLOSED
-                    parent_keeps_cause = own_path in abandoned or not dropped[parent]
-                    return is_closed_by_parent and not parent_keeps_cause
+                    return reason == CLOSED and not still_closes(route[:-1], route[-1])
                 # A signal or an update has been received.
                 case _ if isinstance(event, h.MailReceived):
                     _path, message_id, *_ = event

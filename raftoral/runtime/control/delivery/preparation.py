@@ -96,10 +96,8 @@ class Preparation(Generic[T]):
             if self._delay_if_behind(run_id, number):
                 continue
             # A new message is attempted in this call, and so is one that was only waiting behind another.
-            was_attempted = (
-                number in self._delayed.get(run_id, ()) and number not in self._postponed
-            )
-            if not was_attempted:
+            is_new = number not in self._delayed.get(run_id, ())
+            if is_new or number in self._postponed:
                 fresh.append(number)
                 self.forget(run_id, number)
                 continue
