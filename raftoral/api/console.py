@@ -194,7 +194,8 @@ class Console:
         """Call the node's ``method`` and return the result, redacted for the caller of ``request``.
 
         A result of the same call with the same ``cache_key`` is reused for about ``max_age_s``; 0 disables caching.
-        This implements `raftoral.console.pages.Read`.
+
+        ``method`` is the name of a node's method, the class of an operation, or a function that takes the node.
         """
         caller: access.Caller = request.state.caller
         await self._authorize(caller, method, args, kwargs)
@@ -247,6 +248,7 @@ class Console:
         if name in BY_NAME:
             caller.require(_need(name, _target_of(name, args, kwargs)))
         else:
+            # The API has no operation for this method.
             caller.require(Need("read"))
 
     async def _timed_call(self, method: Method, args: Any, kwargs: Any) -> tuple[object, float]:

@@ -48,8 +48,7 @@ UNREAD_BEFORE_MESSAGE: Final = Obstacle(
 )
 OBSTACLES: Final = (UNREAD, UNREAD_BEFORE_MESSAGE)
 # Suppose that the cluster was restored from a backup of 11:00, which lacks the `paid` of 11:59. The outbox then
-# delivers that signal again, and the timer waits for it. If that takes too long, another module parks the run with this
-# reason.
+# delivers that signal again, and the timer waits for it. If that takes too long, the run parks with this reason.
 NOT_REDELIVERED: Final = Obstacle(
     Kind.UNREAD_OUTBOX,
     f"{park_kinds.UNREAD_OUTBOX}it may hold a signal that the restore has lost. {_THEN}, and ends the wait "
@@ -94,8 +93,8 @@ def _is_outbox_read_up_to(core: OwnerState, at: int) -> bool:
 def _blocks_message(core: OwnerState, reader: Reader, replay: Replay) -> bool:
     """Return whether a run has no work, and its oldest message waits for an outbox."""
     run, waits = core.run, [*replay.waits.values()]
-    # The steps that would read a message now. A callback, which an outside caller completes, is opened first and
-    # awaited later. It reads its message only then.
+    # The steps that would read a message now. A callback is a result that an outside caller sends. The code first opens
+    # it, and reads the result only once it awaits it.
     receivers = [
         wait
         for wait in waits

@@ -11,8 +11,8 @@ Since that workflow is our own, its end is known without running it. This module
 command that appends the result. A replay then compares the end as it does any other, so the shortcut is taken only
 where the replay is certain to yield the same value.
 
-The run's `RunOwner` does not count the end as in flight: if the settlement is refused, it builds the next from the
-result alone.
+The run's `RunOwner`, which builds its settlements, is not told of the added end. So if the settlement is refused,
+there is nothing to take back: the owner builds the next one from the result alone.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ def with_end(core: RunOwner, settle: Settle, code: object) -> Settle:
     Any other settlement is returned as it is, and so is one whose result a replay would have to convert.
     """
     run, replay = core.run, core.replay
-    # Only a task whose code is loaded qualifies. A run also keeps the *rules*, the replay behaviour, of the release
-    # that has started it, and those before 2.0 do not get the shortcut.
+    # Only a task whose code is loaded qualifies. A run that a release before 2.0 has started keeps that release's
+    # behaviour (`rules`), which had no shortcut.
     if type(code) is not Task or replay is None or replay.rules.number < RELEASE_2_0.number:
         return settle
     # Only in an undisturbed run is the end sure to follow from the result. A paused or parked run waits before it ends,

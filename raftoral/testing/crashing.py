@@ -316,9 +316,10 @@ def _count_parts(tested: Tested[Any]) -> int:
     """Count the intermediate results (*parts*) that activities have saved with `remember`.
 
     An attempt that finds its saved results stores none of them again, so a higher count after a crash suggests repeated
-    work. The count leaves out the model's responses in an AI agent with ``Durable(by=...)``, and their validations.
+    work.
     """
     parts = (each.part for each in _all_events(tested) if isinstance(each, Remembered))
+    # Do not count what an AI agent with `Durable(by=...)` saves of its model's responses.
     return sum(not is_keyed_response(part) for part in parts)
 
 

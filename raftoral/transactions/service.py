@@ -321,7 +321,8 @@ class Service:
                 if logged:
                     log.info("the outbox is being delivered again")
                 logged = ""
-                # The timers of restored runs wait for this report, and so for the rows that may beat them.
+                # The timers of restored runs wait for this report, and so for the rows that may beat them. Put it off
+                # while a signal that has just arrived may yet make its run cancel a child whose timer is due.
                 if is_first_pass and not delivery.awaits_reactions:
                     await _report_first_pass(node)
                     is_first_pass = False

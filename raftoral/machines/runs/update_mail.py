@@ -13,8 +13,10 @@ duplicate. These fields of the record say how far the update has got:
 
 A *retry* continues an ended run from an earlier point. An update that was refused stays refused after a retry.
 
-An id is refused for another name or payload. An update *with start* starts its run if necessary. A *live* run has not
-ended. The cluster's *format* is the version of what its nodes may write.
+An id that is reused with another name or payload is refused. An update *with start* starts its run if necessary. The
+sender may also be a step of another run, a *waiter*: it is sent the outcome, and may withdraw an unread update.
+
+A *live* run has not ended. The cluster's *format* is the version of what its nodes may write.
 """
 
 from __future__ import annotations
@@ -60,6 +62,7 @@ def update(context: CommandContext, command: commands.Update) -> Result:
     run = get_run(context, command.run_id)
     seen = UPDATE.find(context.txn, run.id, command.update_id)
     if seen is None:
+        # `deliver` replaces the number with the update's position in its mailbox.
         seen = MessageRecord(command.name, number=0)
         # `sent` is a digest of the payload as its caller sent it. The commands of early releases have none.
         if command.sent:
@@ -113,6 +116,7 @@ def deliver_update_with_start(
         digests=_payload_digests(context, command),
         with_start=True,
     )
+    # With `bounded`, a full mailbox refuses the update.
     mail.deliver(context, run, UPDATE, seen, update_id, command.payload, bounded=bounded)
 
 
@@ -145,7 +149,7 @@ def _payload_digests(
     One would not do. Validation may fill in a random default, so one request can be stored in two ways. And two clients
     may spell one value differently.
     """
-    # Check that the payload is a valid value. `kept_packed` accepts a long, plain one without decoding it.
+    # Raise if the payload is no valid value. It is decoded for that, unless `kept_packed` accepts its bytes.
     if kept_packed(context, command.payload) is None:
         unpack_canonical(command.payload, f"the payload of a {UPDATE.noun}")
     return [command.sent, payload_digest(command.payload)]
@@ -218,7 +222,6 @@ def reply_to_waiter(context: CommandContext, run_id: RunId, update_id: str) -> N
         waiters.fail(context, waiter, "Unanswered", message, AttemptOutcome.PARTIAL)
 
 
-# A step of another run withdraws its update when it stops waiting for the response (`ask_delivery`).
 def withdraw_update(context: CommandContext, run_id: RunId, update_id: str) -> bool:
     """Remove an update and free its id, unless the run has ever received it. Return whether it was removed."""
     seen = UPDATE.find(context.txn, run_id, update_id)

@@ -11,7 +11,7 @@ signal that its parent has not sent yet.
 
 A *route* is the sequence of step paths from the top-level run to a child run. A `History` is one run with its
 ``children``; ``trace.history`` has its encoded events, and ``trace.events`` the decoded ones. A run that has restarted
-has its continuation as a child under the path `NEXT`. A *fork* is a history that the debugger has simulated.
+has its continuation as a child under the path `NEXT`.
 """
 
 from __future__ import annotations
@@ -186,6 +186,7 @@ class Replayed:
             trace=Trace(code, run.trace.run_id, events[:cut]),
             times=run.times[:cut],
             sequence=run.sequence[:cut],
+            # The positions of the events that an earlier simulation has caused itself.
             derived=frozenset(each for each in run.derived if each < cut),
             # The recorded results after the cut, and the children that have not started, stay for the simulation to
             # reuse.

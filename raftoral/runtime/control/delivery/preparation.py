@@ -77,10 +77,12 @@ class Preparation(Generic[T]):
                 await asyncio.sleep(RETRY_MIN_S)
             return prepared
 
+        # Called when a background attempt ends.
         def report(number: int, task: Attempt[T]) -> None:
             if _result(task) is not None:
                 on_ready(number)
 
+        # Record that a message is delayed by its own preparation. ``task`` is the attempt that is running, if any.
         def delay(number: int, task: Attempt[T] | None) -> None:
             self._delayed.setdefault(targets[number], {})[number] = task
             self._postponed.discard(number)
