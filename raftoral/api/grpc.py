@@ -73,6 +73,9 @@ _PING_TIMEOUT_MS: Final = 600_000
 
 _CALLER_PING_INTERVAL_MIN_MS: Final = 500
 
+_PASSED_DEADLINE_MAX_S: Final = 60
+"""The longest timeout that is passed on to an operation, however distant the call's deadline is."""
+
 _HEALTH: Final = "grpc.health.v1.Health"
 
 
@@ -179,13 +182,9 @@ class _Method:
                 # The request of a stream may limit, with `wait_ms`, how long the call stays open.
                 seconds = request.wait_ms / 1000 if request.HasField("wait_ms") else math.inf
                 async for message in _read_messages(response, seconds, context):
-                    yield self._response_type(
-                        **proto.to_message_fields(message.body, self._response_type.DESCRIPTOR)
-                    )
+                    yield self._to_message(message.body)
             else:
-                yield self._response_type(
-                    **proto.to_message_fields(response, self._response_type.DESCRIPTOR)
-                )
+                yield self._to_message(response)
         except _WaitExpiredError:
             await context.abort(
                 grpc.StatusCode.ABORTED,
@@ -193,13 +192,19 @@ class _Method:
                 (("raftoral-code", "timeout"),),
             )
         except Exception as error:
-            problem = problem_of(error, self._name)
-            code = _CODES.get(
-                status_of(error) if isinstance(error, RaftoralError) else 500, "INTERNAL"
-            )
-            text = _fit_message(problem["message"])
-            metadata = (("raftoral-code", problem["code"]), *_error_entries(problem, text))
-            await context.abort(grpc.StatusCode[code], text, metadata)
+            await self._abort(error, context)
+
+    def _to_message(self, body: Any) -> Any:
+        """Convert the body of an HTTP response to this method's response message."""
+        return self._response_type(**proto.to_message_fields(body, self._response_type.DESCRIPTOR))
+
+    async def _abort(self, error: Exception, context: Any) -> None:
+        """End a call with the gRPC status that stands for an error's HTTP status."""
+        problem = problem_of(error, self._name)
+        code = _CODES.get(status_of(error) if isinstance(error, RaftoralError) else 500, "INTERNAL")
+        text = _fit_message(problem["message"])
+        metadata = (("raftoral-code", problem["code"]), *_error_entries(problem, text))
+        await context.abort(grpc.StatusCode[code], text, metadata)
 
     def _to_incoming(self, request: Any, context: Any) -> serving.Incoming:
         """Convert a gRPC request to the path, query and body of the equivalent HTTP request."""
@@ -217,7 +222,11 @@ class _Method:
             # A start may wait for the end of an earlier run, and a query for the run's code. Either must stop waiting
             # before its caller gives up. So pass the call's deadline on, in the header that an HTTP client would send.
             has_deadline = seconds is not None and ("policy" in fields or endpoint.name == "query")
-            header = {"raftoral-timeout-ms": int(min(seconds, 60) * 1000)} if has_deadline else {}
+            header = (
+                {"raftoral-timeout-ms": int(min(seconds, _PASSED_DEADLINE_MAX_S) * 1000)}
+                if has_deadline
+                else {}
+            )
             return Request([*segments.values()], query, proto.parse_json_fields(fields), header)
 
         # In order: how to authenticate, how to read the request, its headers, and its path and source for the audit

@@ -109,21 +109,25 @@ def _yielded(statements: Iterable[ast.AST]) -> Iterator[ast.expr | None]:
                 yield node.value
 
 
-def _check_racing_branch(names: Names, branch: ast.expr, visitor: Visitor) -> None:
-    """Report a racing step or child that declares neither a compensation nor `best_effort`.
-
-    A step counts if it is the branch itself, or if the branch's function yields or returns it unconditionally.
-    """
-    steps: list[ast.expr | None] = [branch]
+def _certain_steps(names: Names, branch: ast.expr) -> tuple[Names, list[ast.expr | None]]:
+    """Return the steps that a branch runs unconditionally, with the resolver of the function that contains them."""
+    # The branch is a generator function of the project, which yields its steps.
     if (helper := _helper(names, branch)) is not None:
         # A statement with a body, such as an `if` or a `try`, may not run its steps.
         simple = (each for each in helper.function.node.body if not hasattr(each, "body"))
-        names, steps = helper, [*_yielded(simple)]
-    # The branch is a plain function of the project, which may return its step.
-    elif isinstance(target := names.target(getattr(branch, "func", branch)), Function):
+        return helper, [*_yielded(simple)]
+    # It is a plain function, which ends with `return Compute(...)`. A decorator could change what that returns.
+    if isinstance(target := names.target(getattr(branch, "func", branch)), Function):
         last = target.node.body[-1]
         if isinstance(last, ast.Return) and not target.node.decorator_list:
-            names, steps = Names.of(names.project, target), [last.value]
+            return Names.of(names.project, target), [last.value]
+    # Otherwise the branch itself may be the step.
+    return names, [branch]
+
+
+def _check_racing_branch(names: Names, branch: ast.expr, visitor: Visitor) -> None:
+    """Report a racing step or child that declares neither a compensation nor `best_effort`."""
+    names, steps = _certain_steps(names, branch)
     for step in steps:
         effect = names.effect(step) if isinstance(step, ast.Call) else None
         methods = _methods(names, step)

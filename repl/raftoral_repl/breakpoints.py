@@ -68,26 +68,32 @@ class Breakpoint:
         else:
             hits = dict.fromkeys(stops_at(trace, self.what), "")
         if self.condition and hits:
-            # A trace keeps no variables, so `visit` replays the run and evaluates the condition on the way. It does
-            # that at statements only, and each stop's `statement` is the index of the one whose variables it shows. A
-            # result is a bool, or the error that the evaluation has raised.
-            results = trace.visit(
-                (trace.stops[at].statement for at in hits),
-                lambda scope: bool(trace.code.evaluate(self.condition, scope).value),
-                self._names,
-            )
-            # The condition may fail at some hits, where a variable is not set yet. Only failing at all of them is an
-            # error.
-            if results and not any(isinstance(each, bool) for each in results.values()):
-                raise UsageError(
-                    f"the condition cannot be evaluated at that location: {next(iter(results.values()))}"
-                )
-            hits = {
-                at: message
-                for at, message in hits.items()
-                if results.get(trace.stops[at].statement) is True
-            }
+            hits = self._where_condition_holds(trace, hits)
         self._hits[trace] = hits
+
+    def _where_condition_holds(self, trace: Trace, hits: dict[int, str]) -> dict[int, str]:
+        """Return the hits at which the condition is true.
+
+        A trace keeps no variables, so `Trace.visit` replays the run and evaluates the condition on the way. It does so
+        at statements only. Each stop's ``statement`` is the index of the one whose variables it shows.
+        """
+        # Each result is a bool, or the error that the evaluation has raised.
+        results = trace.visit(
+            (trace.stops[at].statement for at in hits),
+            lambda scope: bool(trace.code.evaluate(self.condition, scope).value),
+            self._names,
+        )
+        # The condition may fail at some hits, where a variable is not set yet. Only failing at all of them is an
+        # error.
+        if results and not any(isinstance(each, bool) for each in results.values()):
+            raise UsageError(
+                f"the condition cannot be evaluated at that location: {next(iter(results.values()))}"
+            )
+        return {
+            at: message
+            for at, message in hits.items()
+            if results.get(trace.stops[at].statement) is True
+        }
 
     def move(self, place: str) -> None:
         """Move the breakpoint to another location."""

@@ -55,32 +55,45 @@ def retry(context: CommandContext, command: RetryRun) -> None:
     transitions.clear_keys(context, Transition.RETRY, run)
     send_queue.drop(context.txn, run.end_message)
     generation = run.generation + 1
-    # Build the run's new record. The run gets an *owner*, the node that executes it, and forgets the times at which it
-    # has lost earlier owners.
-    # `key_generation` is a part of each idempotency key, so raising it changes them all. `ended_age`, from which the
-    # run's retention counts, is carried over, because release 0.1.0 stored it so.
-    new = transitions.next_record(
+    new = _next_record(context, run, events, generation)
+    _move_to_generation(context, new, events, generation)
+    # Recreate the timers, the callbacks and the search index from the new history. Then store it, with the present time
+    # for every event.
+    generations.rebuild(context, new, events)
+    generations.store_history(context, run, new, events, [context.now] * len(events))
+
+
+def _next_record(
+    context: CommandContext, run: runs.Run, events: list[Event], generation: int
+) -> runs.Run:
+    """Return the run's record for the new ``generation``, whose history is ``events``."""
+    record = transitions.next_record(
         Transition.RETRY,
         run,
         # A cancellation that is among the kept events still stands.
         cancel_asked=any(isinstance(event, CancelRequested) for event in events),
+        # The run gets an *owner*, the node that executes it, and forgets when it has lost earlier ones.
         owner_losses=(),
         planned_losses=(),
         **owners.owner_fields(context, owners.default_owner(context.txn, run.id), run.paused),
-    )._replace(key_generation=generation, ended_age=run.ended_age)
-    # `waiting` maps the path of each child or callback that the kept history still awaits to the event that has opened
-    # it. The loop writes the new generation into the first event, and requests each awaited child again under a new id.
+    )
+    # `key_generation` is a part of each idempotency key, so raising it changes them all. `ended_age`, from which the
+    # run's retention counts, is carried over, because release 0.1.0 stored it so.
+    return record._replace(key_generation=generation, ended_age=run.ended_age)
+
+
+def _move_to_generation(
+    context: CommandContext, new: runs.Run, events: list[Event], generation: int
+) -> None:
+    """Write the generation into the first of the ``events``, and request each awaited child again under a new id."""
+    # For each child or callback that the history still awaits, the event that has opened it, by the step's path.
     waiting = open_steps(events)
     for position, event in enumerate(events):
         if isinstance(event, history.RunStarted):
             events[position] = event._replace(generation=generation)
         elif isinstance(event, history.ChildRequested) and waiting.get(event.path) is event:
-            events[position] = request = event._replace(id=f"{run.id}/{generation}/{event.path}")
+            events[position] = request = event._replace(id=f"{new.id}/{generation}/{event.path}")
             children.request(context, new, request)
-    # Recreate the timers, the callbacks and the search index from the new history. Then store it, with the present time
-    # for every event.
-    generations.rebuild(context, new, events)
-    generations.store_history(context, run, new, events, [context.now] * len(events))
 
 
 def _split_at_failure(events: list[Event]) -> tuple[list[Event], list[Event]]:

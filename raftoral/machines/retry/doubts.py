@@ -61,6 +61,15 @@ def must_withhold(reader: Reader, run: Run, wait: ComputeWait, call: bytes, key:
     # charged, so no doubt remains.
     if step.answer and options.undo is not None:
         return False
+    return _gets_new_key(step, call, key, allows_changes=options.any_arguments)
+
+
+def _gets_new_key(step: ReusableStep, call: bytes, key: bytes, *, allows_changes: bool) -> bool:
+    """Return whether ``call`` would be sent under another idempotency key than the dropped ``step`` was.
+
+    ``key`` is as in `must_withhold`. ``allows_changes`` means that the code has marked the step with
+    ``allow_changed_arguments``.
+    """
     # A retry demands a new key for a step by storing a record with an empty call.
     is_new_key_demanded = not step.call
     # `step.key` is the digest (`identity`) of the key that the code chose before. Both are empty for generated keys.
@@ -70,7 +79,7 @@ def must_withhold(reader: Reader, run: Run, wait: ComputeWait, call: bytes, key:
     if key:
         return False
     # A generated key stays only for the same call, unless the step is marked as allowing changed arguments.
-    return not step.is_same_work(call, is_marked=options.any_arguments)
+    return not step.is_same_work(call, is_marked=allows_changes)
 
 
 def _has_doubt(step: ReusableStep) -> bool:

@@ -11,11 +11,11 @@ an `AskWait` for a request to another run. A *fork* is an in-memory copy of a hi
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from raftoral.errors import UsageError
 from raftoral.replay import history as h
-from raftoral.replay.keys import VERDICT as ENDED_IN_DOUBT
+from raftoral.replay.keys import VERDICT as VERDICT_SUFFIX
 from raftoral.replay.keys import without_decision
 from raftoral.replay.waits import (
     AskWait,
@@ -41,6 +41,15 @@ if TYPE_CHECKING:
     from raftoral_repl.session import Session
 
 
+_NEWEST_VERSION: Final = 0
+"""The version with which `Session.find_workflow` finds the newest one."""
+
+
+def _is_named(route: Route, path: str, name: str) -> bool:
+    """Return whether ``name`` is the end of a step's full path in the tree of runs, as "b/c" is of "/a/b/c"."""
+    return "/".join(("", *route, path)).endswith(f"/{name}")
+
+
 def matching_steps(session: Session, name: str | None) -> list[PendingStep]:
     """Return the pending steps that can be given a result, filtered by step name or path suffix if given."""
     steps = pending_nearest_first(session)
@@ -50,13 +59,13 @@ def matching_steps(session: Session, name: str | None) -> list[PendingStep]:
     answerable = (
         each for each in steps if each.needs_result or isinstance(each.wait, ChildWait | AskWait)
     )
-    # `name` is the activity or workflow that the step calls, or the end of its full path: "b/c" matches "/a/b/c".
+    # `name` is the activity or workflow that the step calls, or else the end of its path.
     # An approval waits at a path below its own, and `without_decision` removes that suffix.
     return [
         each
         for each in answerable
         if each.history.trace.code.callee_name(name) == each.name
-        or "/".join(("", *each.route, without_decision(each.wait.path))).endswith(f"/{name}")
+        or _is_named(each.route, without_decision(each.wait.path), name)
     ]
 
 
@@ -84,22 +93,24 @@ def hold_to_resolve(session: Session, key: str | None) -> tuple[Route, int, str]
         each
         for each in pending_nearest_first(session)
         if isinstance(each.wait, VerdictWait)
-        and (not key or "/".join(("", *each.route, each.wait.step)).endswith(f"/{key}"))
+        and (not key or _is_named(each.route, each.wait.step, key))
     ]
     for step in (*matching_steps(session, key), *ended):
         if isinstance(step.wait, ComputeWait | VerdictWait) and step.wait.is_held:
             return *end_position(step), step.wait.path
-    # No such step is held, so look for past verdicts. The time comes first in each tuple, so that `max` finds the
-    # latest.
+    return _latest_verdict(session, key)
+
+
+def _latest_verdict(session: Session, key: str | None) -> tuple[Route, int, str]:
+    """Return the route, position and path of the latest recorded verdict on the step ``key``, or on any step."""
+    # The time comes first in each tuple, so that `max` finds the latest.
     verdicts = [
         (history.times[number], route, number, event.path)
         for route, history in session.run.root.tree()
         for number, event in enumerate(history.trace.events)
         if isinstance(event, h.StepResolved)
-        and (
-            not key
-            or "/".join(("", *route, event.path)).removesuffix(ENDED_IN_DOUBT).endswith(f"/{key}")
-        )
+        # A verdict on the step `charge` may be recorded at the path `charge#verdict`.
+        and (not key or _is_named(route, event.path.removesuffix(VERDICT_SUFFIX), key))
     ]
     if not verdicts:
         raise UsageError("no such step is or was held; `answer` gives a pending step a result")
@@ -129,7 +140,7 @@ def _can_run(session: Session, name: str) -> bool:
         return True
     # A task is both a workflow and an activity. Its code has real side effects, so it counts as an activity.
     is_child = name not in session.sources.registry.activities
-    return is_child and session.find_workflow(name, 0) is not None
+    return is_child and session.find_workflow(name, _NEWEST_VERSION) is not None
 
 
 def _missing_child(name: str) -> str:

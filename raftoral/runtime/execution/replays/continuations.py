@@ -80,6 +80,26 @@ class Continuation:
         The first event ends the old history, and the others follow the start of the new one. Raises `RunConflict` if
         the run can never move.
         """
+        run, own = self._run, self._movable_version()
+        try:
+            history = plain_history(self._reader(), self._cached)
+            # The plan says whether the run has only waited since its last `HistoryIsLong`, and has its pending steps
+            # (`waits`).
+            plan = await self._trials.plan_continuation(run.id, own, history)
+            if plan.refusal:
+                raise self._refusal(plan.refusal)
+            why_later, events = await self._moving_events(plan, own)
+        except CannotTell as error:
+            # A trial has failed, or the new code does not fit. `quoting` adds the reason as a separate part of the
+            # message, because it may contain the run's values.
+            raise RunConflict(self._stays).quoting(str(error)) from None
+        view = self._open_work(plan)
+        if why_later:
+            view = replace(view, when="next", reason=why_later)
+        return view, events
+
+    def _movable_version(self) -> Definition:
+        """Return the run's current version. Raises `RunConflict` if it is clear without a trial that it cannot move."""
         run, own, new = self._run, self._cached.definition, self._new
         # The target must be the version that a new run with this id would get.
         for_new_runs, _read_at = self._port.newest(run)
@@ -101,22 +121,7 @@ class Continuation:
         # `missing` says what this node lacks to run a version's code.
         if missing := self._trials.loader.missing(new) or self._trials.loader.missing(own):
             raise self._refusal(missing)
-        try:
-            history = plain_history(self._reader(), self._cached)
-            # The plan says whether the run has only waited since its last `HistoryIsLong`, and has its pending steps
-            # (`waits`).
-            plan = await self._trials.plan_continuation(run.id, own, history)
-            if plan.refusal:
-                raise self._refusal(plan.refusal)
-            why_later, events = await self._moving_events(plan, own)
-        except CannotTell as error:
-            # A trial has failed, or the new code does not fit. `quoting` adds the reason as a separate part of the
-            # message, because it may contain the run's values.
-            raise RunConflict(self._stays).quoting(str(error)) from None
-        view = self._open_work(plan)
-        if why_later:
-            view = replace(view, when="next", reason=why_later)
-        return view, events
+        return own
 
     def _refusal(self, why: str) -> Exception:
         """Return the error for a run that can never move. ``why`` must quote none of its values."""
@@ -148,23 +153,33 @@ class Continuation:
         # A plain migration goes ahead despite a warning, as about a message that the new code would leave unread.
         if verdict.warnings:
             raise self._refusal(verdict.warnings[0])
-        # If the run is sleeping, its timer must carry over, so that the month does not start again. `first` gets the
-        # events with which the new history takes it over. If the group's clock was set back during the old history, the
-        # times in that history are ahead, and the timer's is corrected by that much.
+        return await self._events_for_now(
+            plan, start, ContinuedAsNew(plan.started.input, migrated=True)
+        )
+
+    async def _events_for_now(
+        self, plan: idle_loops.Plan, start: list[bytes], last: ContinuedAsNew
+    ) -> tuple[str, list[bytes]]:
+        """Like `_moving_events`, for a run that has only waited, and whose input the new code accepts.
+
+        ``last`` ends the old history, and ``start`` begins the new one. If the run is sleeping, further events carry
+        its timer over, so that the subscription's month does not start again.
+        """
+        run, new = self._run, self._new
+        # If the group's clock was set back, the times in the old history are this far ahead, and so is the timer's.
         clock_ahead_ms = runs.clock_ahead(self._reader(), run)
-        first = await self._trials.inspect(
+        first_events = await self._trials.inspect(
             run.id,
             new,
             start,
             lambda replay: idle_loops.first_events(replay, plan.waits, clock_ahead_ms),
         )
-        if first is None:
+        if first_events is None:
             return (
                 "a timer has started, and the new code does not start with exactly one of that length",
                 [],
             )
-        last = ContinuedAsNew(plan.started.input, migrated=True)
-        events = [encode(each, floats=True) for each in (last, *first)]
+        events = [encode(each, floats=True) for each in (last, *first_events)]
         if run.encrypted or self._port.encrypts_all():
             # `seal_event` encrypts an event. `searched` names the values by which runs are searched (*checkpoints*),
             # which may stay in plaintext.
@@ -196,12 +211,12 @@ class Continuation:
         # response.
         open_children = (child for _, child in children.open_children(reader, run_id))
         callbacks = (each for each in plan.waits if isinstance(each, CallbackWait))
+        child_ids = [str(each.id) for each in open_children if each.close != "abandon"]
+        callback_paths = [each.path for each in callbacks if not each.abandoned]
         return MoveView(
             "now",
-            children=[str(each.id) for each in open_children if each.close != "abandon"][
-                :LISTED_MAX
-            ],
-            callbacks=[each.path for each in callbacks if not each.abandoned][:LISTED_MAX],
+            children=child_ids[:LISTED_MAX],
+            callbacks=callback_paths[:LISTED_MAX],
             open_updates=open_updates.describe(reader, run_id)[:LISTED_MAX],
         )
 
