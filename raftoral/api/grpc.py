@@ -91,7 +91,7 @@ async def serve(node: Served, certificate: ApiCertificate | None) -> AsyncIterat
     config.check_trust(config.grpc)
     limits = {
         "grpc.max_receive_message_length": BODY_BYTES_MAX,
-        # `connections_max` derives from the process's limit on open files.
+        # Half of what one listener may have under the process's limit on open files.
         "grpc.max_allowed_incoming_connections": connections_max() // 2,
         # By default, a second server could bind the same port without an error.
         "grpc.so_reuseport": 0,

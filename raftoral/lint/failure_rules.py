@@ -96,6 +96,7 @@ def _methods(names: Names, node: ast.expr | None) -> set[str] | None:
 def _helper(names: Names, node: ast.expr | None) -> Names | None:
     """Return the resolver of the generator function that an expression calls or names."""
     target = node and names.target(node.func if isinstance(node, ast.Call) else node)
+    # A decorator could replace the function, so the body of a decorated one proves nothing.
     is_flow = (
         isinstance(target, Function) and target.is_generator and not target.node.decorator_list
     )

@@ -9,9 +9,15 @@ Neither key is safe, so the node that executes the run *withholds* the step: it 
 operator checks the provider, and retries with ``--new-key``. Until then, the doubt is carried from one retry to the
 next.
 
-A retry drops the step's events from the history, and stores a `ReusableStep` for it instead
-(`raftoral.machines.retry.reuse`). The doubt is read from that record. `must_withhold` decides, `withheld_event` ends
-the step, and `remaining` carries the doubt into the next retry.
+A retry drops the step's events from the history, and stores a `ReusableStep` under its *path*, its name in the run:
+
+    call      the activity and its arguments, such as `charge(100)`; empty if the retry demands a new key
+    key       a digest of the idempotency key, if the code has chosen one; empty if the key is generated
+    answer    the event that ended the step, if the retry reuses it, as it does a failure that the code has caught
+    outcome   otherwise, how the last attempt has ended, if it may have taken effect
+
+The doubt is read from that record. `must_withhold` decides, `withheld_event` ends the step, and `remaining` carries the
+doubt into the next retry.
 """
 
 from __future__ import annotations
@@ -70,9 +76,8 @@ def _gets_new_key(step: ReusableStep, call: bytes, key: bytes, *, allows_changes
     ``key`` is as in `must_withhold`. ``allows_changes`` means that the code has marked the step with
     ``allow_changed_arguments``.
     """
-    # A retry demands a new key for a step by storing a record with an empty call.
     is_new_key_demanded = not step.call
-    # `step.key` is the digest (`identity`) of the key that the code chose before. Both are empty for generated keys.
+    # `identity` digests a chosen key as the record does.
     if is_new_key_demanded or step.key != explicit_keys.identity(key):
         return True
     # The code has chosen the same key again, and that is sent whatever the arguments are.
@@ -84,8 +89,6 @@ def _gets_new_key(step: ReusableStep, call: bytes, key: bytes, *, allows_changes
 
 def _has_doubt(step: ReusableStep) -> bool:
     """Return whether a dropped step may have taken effect, although the run has no result of it."""
-    # If the retry reuses the step's earlier end, `answer` is that event, and the doubt is read from it. Otherwise the
-    # step is to be attempted again, and the record has only the outcome of its last attempt.
     if step.answer and isinstance(end := decode(step.answer), ActivityEnded):
         return is_in_doubt(end) or is_withheld(end)
     # The outcome is `DONE` if the activity had returned, but its result could not be stored.

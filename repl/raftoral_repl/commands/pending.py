@@ -88,7 +88,8 @@ def select_step(session: Session, name: str | None) -> PendingStep:
 
 def hold_to_resolve(session: Session, key: str | None) -> tuple[Route, int, str]:
     """Return the route, position and path of a step that is held, or else of its latest verdict."""
-    # The steps that have ended in doubt, and whose verdict the code waits for. `matching_steps` does not list those.
+    # Suppose that `charge` has timed out, and the code's next step could do the same work. The run then waits for a
+    # verdict on whether `charge` has worked (`VerdictWait`). `matching_steps` does not list such ended steps.
     ended = [
         each
         for each in pending_nearest_first(session)
@@ -120,16 +121,18 @@ def _latest_verdict(session: Session, key: str | None) -> tuple[Route, int, str]
 
 def mock_real(session: Session, name: str) -> Output:
     """Handle `mock NAME real`: let a child run its own code, or ask whether to call an activity from now on."""
-    # The name is that of an activity, or of a child whose code the session lacks.
     if not _can_run(session, name):
+        # The name is that of a child whose code the session lacks, or else it is taken for an activity's.
         if any(isinstance(each.wait, ChildWait) for each in matching_steps(session, name)):
             raise UsageError(_missing_child(name))
         return _confirm_all_calls(session, name)
-    # No step is left that a fork could continue. So only remove the mock, for the next `new`.
+    # It names a child that can run. If no step is pending, a fork has nothing to continue. So only remove the mock, for
+    # the next run that the command `new` starts.
     if not pending_nearest_first(session):
         root = session.run.root
         root.mocks = {key: mock for key, mock in root.mocks.items() if key != name}
         return iter([f"the run has ended; `new` repeats it with the code of {name}"])
+    # Otherwise fork at the pending step, and let the child run its own code from there on.
     where, change = pending_position(session), f"mock {name} real"
     return apply_and_report(session, *where, change, lambda builder: builder.run_imported(name))
 

@@ -107,12 +107,12 @@ class Continuation:
             activate = f"raftoral versions activate {new.name}@{new.version}"
             raise self._refusal(f"a new run with its id would not take {new}; use `{activate}`")
         # A *parked* run is blocked until an operator acts, as after a bug in its code. A run may also be parked only
-        # until it is resumed, as after a restore from a backup, and that is no obstacle. `own`, the run's current
-        # version, is needed for the trials.
+        # until it is resumed, as after a restore from a backup, and that is no obstacle.
         is_stuck = (
             run.status == runs.PARKED
             and park_kinds.of_reason(run) not in park_kinds.AWAITING_RESUME
         )
+        # Without `own`, the definition of the run's current version, there can be no trial on the old code.
         if own is None or is_stuck or run.cancel_asked:
             parked = (
                 "it is parked; migrate it without --as-new, or first fix the code of its version"
@@ -150,7 +150,7 @@ class Continuation:
             raise CannotTell(verdict.reason)
         if why_later := plan.why_later or self._why_not_idle(plan):
             return why_later, []
-        # A plain migration goes ahead despite a warning, as about a message that the new code would leave unread.
+        # Even a warning refuses the move, such as one about a message that the new code would leave unread.
         if verdict.warnings:
             raise self._refusal(verdict.warnings[0])
         return await self._events_for_now(
@@ -181,8 +181,7 @@ class Continuation:
             )
         events = [encode(each, floats=True) for each in (last, *first_events)]
         if run.encrypted or self._port.encrypts_all():
-            # `seal_event` encrypts an event. `searched` names the values by which runs are searched (*checkpoints*),
-            # which may stay in plaintext.
+            # Encrypt the events. The variables by which operators search for runs may stay in plaintext.
             searched = self._trials.loader.search(new)
             events = [await self._port.sealer().seal_event(each, searched) for each in events]
         if sum(map(len, events)) > SETTLE_BYTES_MAX:
