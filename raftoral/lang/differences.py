@@ -14,8 +14,8 @@ A `Unit` is a compiled `.rwf` workflow. Its tables are lists of rows:
     a field                     [name, type, default]; the default is [value], or [] if there is none
     a type                      ["int"], ["list", item type], ["record", name], ...
 
-The text of a change starts with its subject, as in ``signal approve: by was removed``. `changed_messages` depends on
-that.
+`changed_messages` answers a narrower question: which signals and updates of the old version the new one may be unable
+to read. It picks their changes by the text, which starts with its subject: ``signal approve: by was removed``.
 """
 
 from __future__ import annotations
@@ -171,6 +171,7 @@ class _Comparison:
         given, wanted = (old, new) if self._is_sent else (new, old)
         # `old[0]` is the kind of a type, and `old[1]` the name of a record or enum, or else the type of the items.
         if old[0] == new[0] and old[0] in ("record", "enum"):
+            # Only the contents matter, so a record or an enum may be renamed.
             if (pair := (old[0], old[1], new[1])) not in self._reached:
                 self._reached.append(pair)
             return True
@@ -215,7 +216,9 @@ def changed_messages(old: Unit, new: Unit) -> list[tuple[str, str]]:
     kept = {"signal": _by_name(new.signals), "update": _by_name(new.updates)}
     rows = [("signal", row) for row in old.signals] + [("update", row) for row in old.updates]
     for noun, (name, fields, *_) in rows:
-        # Collect how the texts of changes begin, for the message and for each record and enum that it reaches.
+        # Suppose that the signal `approve` has a field of the record `Person`. It is then broken by a change whose text
+        # starts with "signal approve:" or "record Person:". Walk the nested lists of its fields to collect these
+        # prefixes, and enter each record or enum once.
         prefixes, seen, todo = [f"{noun} {name}:"], set[str](), [fields]
         while todo:
             match todo.pop():

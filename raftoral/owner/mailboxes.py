@@ -14,9 +14,11 @@ blocked on. The *rivals* of a timer are the waits for a message in the other bra
 The time limit of a signal or a callback counts as a timer. ``replay.waits`` has the run's waits by their *paths*, such
 as ``race/pay/paid``, and ``fired`` has the paths of the due timers, whose events are not committed yet.
 
-An `Inlet` is the kind and the name of a message that a branch waits for, now or later. An `Arrival` is a message's
-place in the order of all messages of its run. A *callback* is a step whose result someone outside sends. The messages
-that have not arrived yet are the subject of `raftoral.owner.barrier`.
+An `Inlet` names a message that a branch waits for, now or later, such as the signal ``paid``. An `Arrival` is a
+message's place in the order of all messages of its run. A *callback* is a step whose result someone outside sends.
+
+A timer or a message may also have to wait for an earlier message that is still on its way, or whose branch is busy.
+The run's node decides that elsewhere, with the help of `has_earlier`, `any_before` and `inlets_against`.
 """
 
 from __future__ import annotations
@@ -80,8 +82,8 @@ def arrival_at(reader: Reader, run_id: RunId, inlet: Inlet) -> mail.Arrival | No
 
 def has_earlier(reader: Reader, run: Run, replay: Replay, than: mail.Arrival) -> bool:
     """Return whether a run may have any unread message from before an arrival."""
-    # A callback's result may be in the history already, without the code having read it. It is not compared, and counts
-    # as earlier.
+    # A callback's result may be in the history (`ended`) before the code has asked for it (`read`). Its arrival is not
+    # compared. The question is only whether there may be an earlier message, so True is the safe answer.
     if any(path not in replay.callbacks.read for path in replay.callbacks.ended):
         return True
     callbacks = (wait for wait in replay.waits.values() if type(wait) is CallbackWait)
@@ -96,7 +98,8 @@ def has_earlier(reader: Reader, run: Run, replay: Replay, than: mail.Arrival) ->
 def any_before(reader: Reader, run: Run, messages: Messages, at: int) -> bool:
     """Return whether any of these messages, which the run has read, may have been acknowledged at or before ``at``."""
     kinds = {SIGNAL: mail.SIGNAL, UPDATE: mail.UPDATE}
-    # `at` is a time of the Raft log. A callback's result keeps no such time once it is read, so it counts as earlier.
+    # `at` is a time of the Raft log, like the time at which a message was acknowledged to its sender. A callback's
+    # result keeps no such time once it is read, so it may have been earlier.
     return any(
         each.kind == CALLBACK
         or mail.acknowledged_at(reader, run.id, kinds[each.kind], each.id) <= at
@@ -210,7 +213,8 @@ class Backlogs(dict[str, dict[str, _Backlog]]):
             backlogs = self.get(path, {})
             # Once a backlog is closed, newer messages in that mailbox must not keep the timer from firing.
             beside.difference_update(name for name, each in backlogs.items() if not each.is_open)
-        # A neighbour's mailbox that has messages already is left out, since the entry would be refused for as long as
-        # they stay.
+        # Require only the mailboxes that are empty now. Suppose that a sibling has a message which it cannot take yet.
+        # If the entry named that mailbox, it would be refused for as long as the message stays, and the timer could not
+        # fire.
         names.update([name for name in beside - names if mail.is_empty(reader, run_id, name)])
         return sorted(names)

@@ -9,8 +9,9 @@ A restored cluster does not know the runs that the original, *lost* cluster has 
 
 A row's key includes the run's *lineage*, here its start time. So the new `debit` has another key, finds no row, and
 would debit twice. Only an operator can tell whether this is the same work, or new work under an old id. So an attempt
-looks for rows of the lost period with its run's id, and if one has the same call, the run is *parked*: blocked with a
-reason that lists the choices. Each process reads the ids of that period once, so other runs search no table.
+looks for *lost rows*: those of the lost period with its run's id. The database still has them; it is this cluster that
+does not know of them. If one has the same call, the run is *parked*: blocked with a reason that lists the choices. Each
+process reads the ids of that period once, so other runs search no table.
 
 If it is the same work, the lost rows must get this run's keys, so that its steps find their results. That takes one
 UPDATE for each row, too many to print in the reason. So the reason offers a single UPDATE, which gives one row a
@@ -21,8 +22,7 @@ A key also includes a *generation*, the number of one history of the run, and a 
 transaction, whose part is empty. An activity that commits several gives each a name with `remember`, and each such part
 has a row of its own.
 
-A *lost row* is a row that the lost cluster has committed. The database still has it; it is this cluster that does not
-know of it.
+An attempt thus asks `LostRuns.needs_search`, and then `search`, which lets it go on, parks it, or has it `take_rows`.
 
 In the SQL below, `Database.execute` fills in ``{results}`` and ``{key}``, the names of the table and of its key column.
 """
@@ -133,9 +133,9 @@ class LostRuns:
             return False
         if self._lost.is_repeated_start and row.generation >= self._context.generation:
             # Suppose that the very request which started this run had reached the lost cluster too. The lost run was
-            # then this same run, and its rows have our keys. Yet this step has found no row, while the lost run has
-            # committed some other step. It may have taken another path through the code, so any of its rows is a
-            # conflict.
+            # then this same run, and its rows have our keys. Say that it has committed `ship`, but this run has come to
+            # `refund`, which has no row. The two may have taken different paths through the code. So any lost row
+            # conflicts, except one of an earlier generation.
             return True
         # Otherwise only the same call by another run conflicts. A row with our key is this run's own work.
         return self._is_same_call(row) and not self._has_own_key(row, row.generation)
@@ -186,9 +186,9 @@ class LostRuns:
     def _read_rows(self) -> list[_LostRow]:
         """Return the lost rows with the run's id, oldest first."""
         database, context = self._database, self._context
-        # After two restores, the lost period starts at the first backup, and so includes time that this cluster
-        # remembers. A row of one of the run's earlier generations may be from that time. So it counts as lost only if
-        # it is newer than the last backup (`created_at3`).
+        # Suppose that a backup of 09:00 is restored at 11:00, and one of 12:00 at 13:00. The lost period is then 09:00
+        # to 13:00, although this cluster remembers 11:00 to 12:00. A row of one of the run's earlier generations may be
+        # from that hour. So it counts as lost only if it is newer than the last backup (`created_at3`).
         sql = (
             f"SELECT {{key}}, run_id, generation, step, CASE WHEN result IS NULL THEN 0 ELSE 1 END, failed_in, "
             f"arguments FROM {{results}} WHERE run_id IN (:run_id1, :run_id2) AND {_IN_PERIOD} "
@@ -203,9 +203,9 @@ class LostRuns:
                 key=hex_of(key),
                 generation=generation,
                 step=text.unescaped(step),
-                # `failed_in` is set if the step has failed. A row can also have neither: the activity has committed its
-                # transaction before it returned, as MariaDB does implicitly at a TRUNCATE. Some of its SQL is then
-                # committed too.
+                # A row usually has a result, or else `failed_in` if its step has failed. It has neither if the
+                # activity's transaction was committed before the activity returned, as MariaDB does implicitly at a
+                # TRUNCATE. Some of the step's SQL is then committed, so that counts too.
                 is_committed=has_result or failed_in is None,
                 arguments=arguments or "",
             )
@@ -241,8 +241,8 @@ class LostRuns:
                 f"WHERE {key} = '{chosen.key}'"
             )
         elif rows:
-            # The operator has confirmed already, or the rows have our keys. They may belong to parallel branches of the
-            # run.
+            # An UPDATE would not help: the operator has confirmed already, or the rows have our keys. The conflict may
+            # be with the row of a parallel branch. It ends once that branch has found its row (`mark_found`).
             reason += ". If other branches had yet to reach their rows, just resume it again"
         return reason
 
@@ -263,8 +263,9 @@ class LostRuns:
     def _is_confirmation_of_other_part(self, row: _LostRow) -> bool:
         """Return whether this transaction is a part, and ``row`` has the special key but is from another call.
 
-        Only a part's own transaction can compute that part's key, so the parts take their rows one by one. The row with
-        the special key must keep it until its own part comes, or that part would find no confirmation.
+        Suppose that a step has the parts ``a`` and ``b``, and the operator has given the special key to the row of
+        ``b``. Only a part's own transaction can compute that part's key, so each takes its own row. If ``a`` changed
+        the key of that row too, ``b`` would find no confirmation.
         """
         if not self._context.part:
             return False
@@ -308,7 +309,8 @@ class LostRuns:
         changes: dict[str, _LostRow] = {}
         # The steps for which some row has our key already.
         taken = {each.step for each in rows if self._has_own_key(each, generation)}
-        # Several rows may belong to one step, and only one can get its key. Prefer the row of the same call.
+        # A step with parts has several rows, but only one key can be computed for it here. The row of the same call
+        # should get that key, so it is sorted first.
         for each in sorted(rows, key=self._is_same_call, reverse=True):
             if each.step not in taken:
                 changes.setdefault(self._stored(self._own_key(each.step, generation)), each)

@@ -13,8 +13,11 @@ parent's group sends the `Begin` that starts a child, it reads the record:
     is missing             is an ordinary one
 
 A *generation* is the number of one history of a run. Idempotency keys contain it, which is why a new child must not
-repeat one. A retry may also reuse the recorded end of a child, which is then not started at all. `needed` lists the
-other awaited children, so that a retry can be refused beforehand if one of them has expired.
+repeat one. A retry raises the parent's ``generation``, but not its ``key_generation``, which is the one in the ids of
+its children. So `pay` has the same id before and after the retry.
+
+A retry may also reuse the recorded end of a child, which is then not started at all. `needed` lists the other awaited
+children, so that a retry can be refused beforehand if one of them has expired.
 
 A child whose start was refused has done nothing, and may start after the retry. Its step gets the mark `_NEVER_STARTED`
 in place of a record.
@@ -119,8 +122,8 @@ def _repeated(
     reader: Reader, run: Run, events: Sequence[Event], cut: truncation.Cut
 ) -> list[tuple[ChildRequested, bool]]:
     """Return the requests that a retry repeats, each with whether it continues an earlier child."""
-    # A run keeps the behaviour (the *rules*) of the release that started it. `retries_undo_end` is set from release 0.5
-    # on, which is also when refused starts began to be marked.
+    # A run keeps the behaviour (the *rules*) of the release that started it. Refused starts are marked from release 0.5
+    # on. The rule `retries_undo_end` came with that release too, so it serves here only to tell the run's age.
     marks_refusals = runs.rules_of(reader, run).retries_undo_end
     requests = requested_again(
         events, cut, run.id, run.key_generation, marks_refusals=marks_refusals
@@ -149,14 +152,14 @@ def store(context: CommandContext, run: Run, events: Sequence[Event], cut: trunc
         # Write a new record if the step has none, or if its call has changed. Otherwise keep ``since`` from the earlier
         # retry.
         if record is None or record.request != request:
-            # `inputs_as_sent` is the cluster feature that added `has_changed` and `event`. Without it they keep their
-            # defaults, which are not stored, so that replicas of older releases store the same bytes.
+            # Older releases lack the fields `has_changed` and `event`, and all replicas must store the same bytes. So
+            # both keep their defaults, which are not stored, until every node supports the feature `inputs_as_sent`.
             has_changed = record is not None and context.supports("inputs_as_sent")
             record = EarlierChild(request, context.index, has_changed)
         if context.supports("inputs_as_sent"):
             data = encode(event, floats=True)
-            # An object is encoded with a tag that names its type, so a request without tags has none. In an encrypted
-            # request the tags cannot be seen.
+            # Keep the whole request only if it may contain an object. An object is encoded with a tag that names its
+            # type, but encryption hides the tags.
             record = record._replace(event=data if run.encrypted or is_tagged(data) else b"")
         if record != stored:
             context.txn.put(key, pack_record(trim_defaults(record)))
@@ -173,9 +176,10 @@ def never_started(reader: Reader, run: Run) -> list[str]:
 def did_nothing(reader: Reader, run: Run, request: ChildRequested, *, is_retried: bool) -> bool:
     """Return whether a request has started no child. ``is_retried`` means that a retry has already dropped it."""
     data = reader.get(keyspace.earlier_child_key(run.id, request.path))
-    # That retry has recorded each child that had started, and has removed the marks of the refused ones. So no record
-    # means no child. But it records no child of another run, as a fork may have requested. And in a run from before
-    # `retries_undo_end` (see `_repeated`), refusals were only guessed from their errors.
+    # Before a retry, a refused start has the mark. A retry removes the marks, and records the children that did start,
+    # so afterwards it is the lack of a record that shows a refusal. That holds only for the run's own children, since
+    # those that a fork has copied get no record. And it holds only from release 0.5 on (`retries_undo_end`), since
+    # refusals were only guessed from their errors before.
     if data is None and is_retried:
         is_own = child_ids.is_own(request, run.id, run.key_generation)
         return is_own and runs.rules_of(reader, run).retries_undo_end
@@ -210,6 +214,7 @@ def needed(reader: Reader, run: Run, events: Sequence[Event], cut: truncation.Cu
     # The retries of a run from an early release reuse no ends.
     if runs.rules_of(reader, run).retries_keep_outcomes:
         outcomes.record(scratch, run, events, runs.event_times(reader, run.id), cut)
+    # The parent does not wait for a `detached` child.
     awaited = (
         event
         for event, continues in _repeated(reader, run, events, cut)
@@ -223,8 +228,8 @@ def needed(reader: Reader, run: Run, events: Sequence[Event], cut: truncation.Cu
 def on_refused(context: CommandContext, begin: Begin, parent: children.Parent) -> None:
     """Note that the start of a child was refused, so that a retry of its parent may start it."""
     run = runs.find(context.txn, RunId(parent.id))
-    # The parent is gone or has continued as new. Or the request was a `REVIVE`, which never starts a child, so its
-    # refusal does not show that none has run.
+    # There is no step to mark if the parent is gone, or has begun a new history whose children have other ids. And a
+    # `REVIVE` never starts a child, so its refusal does not show that none has run.
     if run is None or run.key_generation != parent.generation or begin.policy == commands.REVIVE:
         return
     mark_never_started(context, run, parent.path, parent.asked)
@@ -261,6 +266,7 @@ def has_one_call(reader: Reader, begin: Begin) -> bool:
     parent = children.parent_of(begin.parent)
     assert parent is not None, "only a parent resumes a run"
     record = _decode(reader.get(keyspace.earlier_child_key(RunId(parent.id), parent.path)))
+    # The child's group uses this to tell a repeated request from another call.
     return record is not None and not record.has_changed
 
 
@@ -298,8 +304,8 @@ def first_generation(reader: Reader, begin: Begin) -> int:
     run = runs.find(reader, RunId(parent.id))
     if run is None or not (begin.policy == commands.RESTART or has_other_call(reader, begin)):
         return 0
-    # A retry increases `run.generation`, but not `parent.generation`, which is the one in the ids of the children. So
-    # the difference counts the parent's retries.
+    # `parent.generation` is the parent's `key_generation`, which no retry raises. So the difference counts the parent's
+    # retries. After the second one, for example, the new child starts at generation 2,000,000.
     return (run.generation - parent.generation) * GENERATIONS_PER_RETRY
 
 

@@ -81,8 +81,9 @@ def _is_left_to_next_owner(cached: CachedRun, path: str) -> bool:
     # progress.
     if not isinstance(wait, ComputeWait) or wait.is_held or core.is_in_flight(path):
         return False
-    # A node that is leaving or stopping sets `held` to start no step of this run. While a stop waits for slow
-    # activities, those are in `held_activities`, and the node starts no further attempt of them.
+    # `core.held` is unrelated to `wait.is_held`: a node that is leaving or stopping sets it, to start no step of this
+    # run. A stop that waits long for some activities lets other steps go on. It then bars only those activities, which
+    # are in `held_activities`.
     return core.held or wait.effect.call.activity in core.held_activities
 
 
