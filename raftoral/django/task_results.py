@@ -39,11 +39,7 @@ if TYPE_CHECKING:
 def read(run_id: str, database: str) -> tuple[Call, Outcome] | None:
     """Return a task's call and its outcome so far; None if there is no such task. Raises `Unavailable`."""
     row = task_rows.undelivered(Database(database), run_id)
-    # The payload is the run's input, a dict. But after a restore from a backup, a row may be undelivered again with its
-    # payload encrypted. That unpacks to no dict, so we must ask the node.
-    input = None if row is None else unpack(row.payload)
-    # What to return if the task turns out to be waiting in the outbox: its call, and READY.
-    as_waiting = (_call_of(input), Outcome()) if isinstance(input, dict) else None
+    as_waiting = None if row is None else _waiting_task(row.payload)
     # A node marks a row as delivered only after it has started the run. So an undelivered row can belong to a task that
     # `has_started`, and then the node knows more.
     if as_waiting is not None and row is not None and not row.has_started:
@@ -69,6 +65,16 @@ def read(run_id: str, database: str) -> tuple[Call, Outcome] | None:
     return (call, _outcome_of(view, events, stored.times)) if is_enqueued(run_id, call) else None
 
 
+def _waiting_task(payload: bytes) -> tuple[Call, Outcome] | None:
+    """Return the call in an outbox row's payload, with the outcome READY; None if only a node can read it.
+
+    The payload is the run's input, a dict. But after a restore from a backup, a row may be undelivered again with its
+    payload encrypted, and that unpacks to no dict.
+    """
+    input = unpack(payload)
+    return (_call_of(input), Outcome()) if isinstance(input, dict) else None
+
+
 def _call_of(input: Any) -> Call:
     """Rebuild the `Call` from the stored input of a task's run."""
     call: Call = EXACT_VALUES.read(input["call"], Call)
@@ -78,33 +84,40 @@ def _call_of(input: Any) -> Call:
 def _outcome_of(view: RunView, events: Sequence[history.Event], times: Sequence[int]) -> Outcome:
     """Return a task's outcome so far, from its run and the ``events`` of its history, with their ``times``."""
     outcome_name = outcomes.part_name(view.generation)
-    from_history = Outcome()
-    for event, at in zip(events, times, strict=True):
+    for event in events:
         # The task has finished, and has recorded its outcome under this name.
         if isinstance(event, history.Remembered) and event.part == outcome_name:
             return cast("Outcome", event.value)
-        # Before the first attempt of a queued step, the node records a *claim*. So the first claim shows that the task
-        # has started. One with `attempt` 0 announces no attempt, and does not count.
-        if isinstance(event, history.AttemptClaimed) and event.attempt and not from_history:
-            # The heartbeat has the exact times and the worker, but is sent only every 2 s. Until then, use the time of
-            # the claim.
+    from_history = _outcome_at_start(events, times)
+    # The run has failed before the task recorded an outcome, as when an operator ends it.
+    if view.error is not None:
+        outcome = outcomes.failed(from_history, WorkflowFailed(view.error.name, view.error.message))
+        return outcome | Outcome(finished_at=instant_of(view.ended_at or 0).isoformat())
+    if not view.attempts:
+        return from_history
+    # `attempts` describes the pending steps, and this run has one at a time.
+    attempt = view.attempts[0]
+    from_heartbeat = cast("Outcome", attempt.heartbeat or {})
+    # The task is not running while its step waits: in its `queue`, for a thread or process (`waits_for`), for its next
+    # attempt (`next_ms`), or for an operator ("parked").
+    if attempt.queue or attempt.waits_for or attempt.next_ms or view.status == "parked":
+        return from_heartbeat | Outcome(status=READY)
+    return from_heartbeat or from_history
+
+
+def _outcome_at_start(events: Sequence[history.Event], times: Sequence[int]) -> Outcome:
+    """Return a RUNNING outcome if the history shows that the task has started, and otherwise an empty one.
+
+    The heartbeat has the exact times and the worker, but is sent only every 2 s. This stands in until then.
+    """
+    for event, at in zip(events, times, strict=True):
+        # The node records this event before the first attempt of a queued step. With `attempt` 0, it announces none.
+        if isinstance(event, history.AttemptClaimed) and event.attempt:
             claimed_at = instant_of(at).isoformat()
-            from_history = Outcome(
+            return Outcome(
                 status=RUNNING,
                 started_at=claimed_at,
                 last_attempted_at=claimed_at,
                 worker_ids=[outcomes.UNKNOWN_WORKER],
             )
-    # The run has failed before the task recorded an outcome, as when an operator ends it.
-    if view.error is not None:
-        outcome = outcomes.failed(from_history, WorkflowFailed(view.error.name, view.error.message))
-        return outcome | Outcome(finished_at=instant_of(view.ended_at or 0).isoformat())
-    for attempt in view.attempts:
-        # `attempts` describes the pending steps. The run has one at a time, so the first entry decides.
-        from_heartbeat = cast("Outcome", attempt.heartbeat or {})
-        # The task is not running while its step waits: in its `queue`, for a thread or process (`waits_for`), for its
-        # next attempt (`next_ms`), or for an operator ("parked").
-        if attempt.queue or attempt.waits_for or attempt.next_ms or view.status == "parked":
-            return from_heartbeat | Outcome(status=READY)
-        return from_heartbeat or from_history
-    return from_history
+    return Outcome()

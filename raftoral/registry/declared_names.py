@@ -57,7 +57,7 @@ def names_of(registry: Registry) -> Names:
     """Return the names in the unions and the enums that an application declares."""
     declared = [*_declared_types(registry)]
     # The declared types and all types inside them, such as those of their fields.
-    parts = [*walk_types([kind for _, kind in declared], {})]
+    parts = [*walk_types([kind for _, kind in declared], seen={})]
     name_sets = {*_union_sets(registry, parts, declared)}
     enums = _enums_by_name(parts)
     name_sets.update(_enum_sets(enums))
@@ -128,20 +128,24 @@ def _union_sets(
     for place, kind in declared:
         if not place:
             continue
-        for part in walk_types([kind], {}):
+        for part in walk_types([kind], seen={}):
             if _is_of_application(part):
                 places.add(place)
             for names in _alternatives(part):
                 labels.setdefault(names, {UNION}).add(place)
     yield frozenset(places)
-    # A workflow may compute the type of a message while it runs. Any union could be that type, so each gets the place
-    # of such a workflow. `mailboxes` has what each workflow's source shows about its messages.
-    unknown = {
+    for_all_unions = _places_of_unknown_type(registry)
+    yield from (names | own | for_all_unions for names, own in labels.items())
+
+
+def _places_of_unknown_type(registry: Registry) -> set[str]:
+    """Return the places of the workflows that compute the type of a message while they run. It may be any union."""
+    # `mailboxes` has what each workflow's source shows about its messages.
+    return {
         WORKFLOW + name
         for (name, _version), each in registry.mailboxes.items()
         if each.has_unknown_types()
     }
-    yield from (names | own | unknown for names, own in labels.items())
 
 
 def _alternatives(kind: Any) -> list[frozenset[str]]:
@@ -155,7 +159,7 @@ def _alternatives(kind: Any) -> list[frozenset[str]]:
     arms = [
         {
             each.__name__.partition("[")[0]
-            for each in filter(_is_of_application, walk_types([arm], {}, with_fields=False))
+            for each in filter(_is_of_application, walk_types([arm], seen={}, with_fields=False))
         }
         for arm in typing.get_args(kind)
     ]
@@ -178,14 +182,7 @@ def _declared_types(registry: Registry) -> Iterator[tuple[str, Any]]:
             yield place, kind
         for kind in registry.mailboxes[workflow.name, workflow.version].types():
             yield WORKFLOW + workflow.name, kind
-        # A step can also call a function that is not registered. So include the activities among the globals of the
-        # workflow's module, and the plain functions that it defines itself.
-        namespace = getattr(inspect.unwrap(workflow.function), "__globals__", {})
-        for each in read_globals(namespace).values():
-            if issubclass(type(each), Activity):
-                steps.append((each.name, each.function))
-            elif type(each) is types.FunctionType and each.__globals__ is namespace:
-                steps.append((each.__qualname__, each))
+        steps += _callables_beside(workflow.function)
     # A function may have been found several times, as through two workflows of one module.
     distinct = {(name, id(function)): (name, function) for name, function in steps}
     for activity, function in distinct.values():
@@ -193,6 +190,19 @@ def _declared_types(registry: Registry) -> Iterator[tuple[str, Any]]:
             # A replay reads an activity's result but not its arguments, which thus have no place.
             place = ACTIVITY + activity if name == "return" else ""
             yield place, kind
+
+
+def _callables_beside(function: Any) -> Iterator[tuple[str, Any]]:
+    """Yield (name, function) for what a workflow's steps may call without its being registered.
+
+    Those are the activities among the globals of the workflow's module, and the plain functions that it defines.
+    """
+    namespace = getattr(inspect.unwrap(function), "__globals__", {})
+    for each in read_globals(namespace).values():
+        if issubclass(type(each), Activity):
+            yield each.name, each.function
+        elif type(each) is types.FunctionType and each.__globals__ is namespace:
+            yield each.__qualname__, each
 
 
 def _is_of_application(kind: Any) -> bool:

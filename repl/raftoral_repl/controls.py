@@ -80,8 +80,20 @@ class Controls:
 
     def add(self, position: int, event: h.Event, time: int) -> None:
         """Record the generation's next event."""
-        # A `Paused` event has one of three meanings, by its reason: a delayed start, an operator's pause, or a wait for
-        # capacity, as in a queue.
+        self._note_pause(event, time)
+        self._note_hold(event)
+        self._note_child(event, time)
+        needs_operator = self.is_paused or bool(self._held)
+        has_ended = isinstance(event, h.GenerationEnd)
+        self._track(self._stops, position, time, is_on=self.is_stopped)
+        self._track(self.operator_waits, position, time, is_on=needs_operator and not has_ended)
+
+    def _note_pause(self, event: h.Event, time: int) -> None:
+        """Update whether the run is delayed or paused.
+
+        A `Paused` event has one of three meanings, by its reason: a delayed start, an operator's pause, or a wait for
+        capacity, as in a queue.
+        """
         match event:
             case h.Paused(queued_runs.DELAYED):
                 self.is_delayed, self.is_paused = True, False
@@ -94,21 +106,28 @@ class Controls:
             # No `Resumed` follows these. `unadmitted` means that the run was cancelled before it could start.
             case h.CancelRequested(unadmitted=True) | h.RunEnded():
                 self.is_delayed = self.is_paused = False
+            case _:
+                pass
+
+    def _note_hold(self, event: h.Event) -> None:
+        """Update the held steps. A hold lasts from a failed attempt until the step is decided, ends or is skipped."""
+        match event:
             case h.AttemptFailed() if event.held:
                 self._held.add(event.path)
             case h.StepResolved() | h.ActivityEnded() | h.StepSkipped():
                 self._held.discard(event.path)
-            # The run awaits a child from its request, unless it is detached, until it ends or the run gives it up.
+            case _:
+                pass
+
+    def _note_child(self, event: h.Event, time: int) -> None:
+        """Update `awaited_until`. A child that is not detached is awaited until it ends, or the run gives it up."""
+        match event:
             case h.ChildRequested(detached=False):
                 self.awaited_until[event.path] = NEVER
             case h.ChildEnded() | h.ChildAbandoned(awaited=False):
                 self.awaited_until[event.path] = time
             case _:
                 pass
-        needs_operator = self.is_paused or bool(self._held)
-        has_ended = isinstance(event, h.GenerationEnd)
-        self._track(self._stops, position, time, is_on=self.is_stopped)
-        self._track(self.operator_waits, position, time, is_on=needs_operator and not has_ended)
 
     def _track(self, intervals: list[Interval], position: int, time: int, *, is_on: bool) -> None:
         """Open an interval if the event at ``position`` has turned its state on, or close the last one if off."""
@@ -165,12 +184,12 @@ def alarms_of(history: History, view: RunView | None) -> Alarms:
     if view.status == "parked" and history.now:
         return Alarms(starts_at, limit, max(starts_at, history.now) + limit)
     # In the module's example, the pause in the history explains why the limit ends at 12:00. A fork then gets the
-    # planned 10:00, and applies its own pauses to that. But retrying the run, restoring a backup and ending a park
-    # restart the limit without an event. A fork cannot derive such an end, so it gets the actual one.
-    is_explained = (
-        operator_needed_until and actual_end <= operator_needed_until + limit + ALARM_LAG_MS
-    )
-    return Alarms(starts_at, limit, planned_end if is_explained else actual_end)
+    # planned 10:00, and applies its own pauses to that.
+    if operator_needed_until and actual_end <= operator_needed_until + limit + ALARM_LAG_MS:
+        return Alarms(starts_at, limit, planned_end)
+    # Retrying the run, restoring a backup and ending a park restart the limit without an event. A fork cannot derive
+    # such an end, so it gets the actual one.
+    return Alarms(starts_at, limit, actual_end)
 
 
 def _actual_end_of_limit(history: History, view: RunView, planned_end: int) -> int:

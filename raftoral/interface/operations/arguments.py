@@ -67,6 +67,7 @@ LABELS_MAX: Final = 16
 _LABEL_NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9_]{0,62}")
 # Matches a fraction after the hour or the minute, as in "T09.30".
 _EARLY_FRACTION: Final = re.compile(r"[Tt +-][0-9]{2}(:?[0-9]{2})?[.,][0-9]")
+_STRING_LITERAL: Final = r'(?P<literal>"(?:\\.|[^"\\])*")'
 _CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
@@ -339,11 +340,9 @@ def _check_large(stored: object, data: bytes, check: Callable[[bytes], bytes]) -
     Dropping the names of its enum members may bring it within that size. Otherwise ``check`` limits its items.
     """
     data = member_names.fit(data)
-    return (
-        Checked(stored, is_large=True)
-        if len(check(data)) > VALUE_BYTES_MAX
-        else unpack_trusted(data)
-    )
+    if len(check(data)) > VALUE_BYTES_MAX:
+        return Checked(stored, is_large=True)
+    return unpack_trusted(data)
 
 
 def _check_payload(value: object) -> object:
@@ -409,15 +408,23 @@ def _check_attributes(value: object) -> dict[str, Any]:
 
 
 def _check_filter(value: Any) -> str:
-    """Validate a filter, and write ``checkpoints.NAME`` and ``parent == none`` as every release accepts them."""
-    # The first group of each pattern matches a string literal, which is kept as it is.
-    string_or_alias = r"""("(?:\\.|[^"\\])*")|(?<![\w.])checkpoints(?=\s*\.)"""
-    where = re.sub(string_or_alias, lambda found: found[1] or "cells", short(2_000)(value))
-    string_or_none = r"""("(?:\\.|[^"\\])*")|(?<![\w.])parent\s*([=!])=\s*none\b"""
+    """Validate a filter, and spell it in the way that nodes of every release accept."""
+    return _without_parent_none(_with_cells(short(2_000)(value)))
+
+
+def _with_cells(where: str) -> str:
+    """Replace ``checkpoints.NAME`` with ``cells.NAME`` in a filter, except inside its string literals."""
+    pattern = rf"{_STRING_LITERAL}|(?<![\w.])checkpoints(?=\s*\.)"
+    return re.sub(pattern, lambda found: found["literal"] or "cells", where)
+
+
+def _without_parent_none(where: str) -> str:
+    """Replace ``parent == none`` and ``parent != none`` in a filter, except inside its string literals."""
+    pattern = rf"{_STRING_LITERAL}|(?<![\w.])parent\s*(?P<op>[=!]=)\s*none\b"
     # A top-level run has the parent "". But `parent == ""` draws a warning, since a script may have meant to insert a
     # shell variable there. `parent <= ""` selects the same runs without it.
-    by_sign = {"=": 'parent<=""', "!": 'parent>""'}
-    return re.sub(string_or_none, lambda found: found[1] or by_sign[found[2]], where)
+    replacements = {"==": 'parent<=""', "!=": 'parent>""'}
+    return re.sub(pattern, lambda found: found["literal"] or replacements[found["op"]], where)
 
 
 def _write_attributes(cells: dict[str, Any]) -> str:

@@ -117,19 +117,10 @@ class StartTimes(NamedTuple):
         if existing.is_stopped:
             self._check_stopped(run_id, existing, wanted)
             return
-        # 0 if the run has started, and had no `start_at`.
-        planned = existing.starts_at or existing.start_date
-        # How far apart the two times are, and the two distances from their calls.
-        differences = [wanted - planned, (wanted - now) - (planned - existing.asked_at)]
-        if planned and min(map(abs, differences)) <= SAME_TIME_MS:
-            return
-        # A run forgets its delay once it has started. So any delay that would have ended by now may be the same one.
-        due = existing.asked_at + self.delay if self.delay and not planned else wanted
-        # The run has started, and the requested time has come too.
-        if not existing.starts_at and due <= now + SAME_TIME_MS:
+        if _has_same_plan(existing, wanted, now) or self._is_past(existing, wanted, now):
             return
         when = (
-            f"is set for {instant_of(planned).isoformat()}"
+            f"is set for {instant_of(existing.starts_at).isoformat()}"
             if existing.starts_at
             else "has started already"
         )
@@ -138,6 +129,15 @@ class StartTimes(NamedTuple):
             f"run {run_id} {when}, so this start would not happen at {instant_of(wanted).isoformat()}. Use another "
             "id; or, unless the run has completed, cancel it and start it with the policy `retry_failed`"
         ).quoting("")
+
+    def _is_past(self, existing: PlannedStart, wanted: int, now: int) -> bool:
+        """Return whether the run has started, and the time that this start asks for has come too."""
+        if existing.starts_at:
+            return False
+        # Suppose that a run was requested at 09:00, and has started. It has forgotten its delay. A repetition at 11:00
+        # with a delay of an hour may have the same one, so count that hour from 09:00.
+        due = existing.asked_at + self.delay if self.delay and not existing.start_date else wanted
+        return due <= now + SAME_TIME_MS
 
     def _check_stopped(self, run_id: str, existing: PlannedStart, wanted: int) -> None:
         """Raise `RunConflict` for a start of a stopped run, unless it repeats the run's ``start_at``."""
@@ -149,3 +149,14 @@ class StartTimes(NamedTuple):
             f"run {run_id} {state}, so this start would not happen at {instant_of(wanted).isoformat()}. Use another "
             f"id; or {wait}start it with the policy `retry_failed`"
         ).quoting("")
+
+
+def _has_same_plan(existing: PlannedStart, wanted: int, now: int) -> bool:
+    """Return whether a start asks for the run's planned time, or for the same distance from its own call."""
+    planned = existing.starts_at or existing.start_date
+    # The run has started, and had no `start_at`, so its plan is no longer known.
+    if not planned:
+        return False
+    wanted_distance, planned_distance = wanted - now, planned - existing.asked_at
+    is_same_time = abs(wanted - planned) <= SAME_TIME_MS
+    return is_same_time or abs(wanted_distance - planned_distance) <= SAME_TIME_MS

@@ -117,16 +117,21 @@ def _check_literal(checker: Expressions, node: ast.LiteralPattern, kind: Type) -
     check_json_number(checker, node.span, kind, literal_type)
     # The literal as the IR stores it.
     plain = encode_value(node.literal.value)
-    # Each literal is a constructor of its own, named by its type and value. But `coverage` lists all values of a bool
-    # and both forms of an optional, under the names true, false, none and some.
-    space: Space = Constructor(
-        "none" if literal_type == NOTHING else repr((type(plain).__name__, plain))
-    )
-    if literal_type == BOOL:
-        space = Constructor("true" if node.literal.value else "false")
+    space: Space = Constructor(_constructor_name(node, literal_type, plain))
     if isinstance(kind, OptionalType) and literal_type != NOTHING:
         space = Constructor("some", (space,))
     return CheckedPattern(["is", [plain]], space, [])
+
+
+def _constructor_name(node: ast.LiteralPattern, literal_type: Type, plain: object) -> str:
+    """Return the name under which `coverage` knows a literal."""
+    # It lists the values of a bool and of an optional under these fixed names.
+    if literal_type == NOTHING:
+        return "none"
+    if literal_type == BOOL:
+        return "true" if node.literal.value else "false"
+    # Any other literal only needs a name of its own, such as "('int', 5)".
+    return repr((type(plain).__name__, plain))
 
 
 def _check_alternatives(
@@ -162,42 +167,50 @@ def _check_shape(
     checker: Expressions, node: ast.ShapePattern, kind: Type, depth: int
 ) -> CheckedPattern:
     """Check a pattern with a dotted name: ``Order``, ``Status.Paid``, ``shop.Status.Paid`` or ``outcome.Failed``."""
-    parts = node.name.text.split(".")
-    # The type without its `?`.
-    inner = required(kind)
-    origin = checker.definitions
-    enum: Enum | None = None
-    pattern_type: Type
-    # `outcome` is the built-in enum that says how a concurrent branch has ended, unless an import has that name.
-    if parts[0] == "outcome" and "outcome" not in origin.imports:
-        item = inner.item if isinstance(inner, OutcomeType) else UNKNOWN
-        # `origin.outcome` builds that enum for branches whose result has the type `item`.
-        enum, pattern_type = origin.outcome(item), OutcomeType(item)
-    else:
-        # Types are capitalized, so a lowercase name is the alias of an import.
-        if parts[0][0].islower():
-            imported = checker.imported(parts[0])
-            if imported is None:
-                checker.error("RWF0201", f"no file is imported as `{parts[0]}`", node.name.span)
-                return _recover_as_wildcard(checker, node, depth)
-            origin, parts = imported, parts[1:]
-        enum, pattern_type = origin.enums.get(parts[0]), EnumType(parts[0])
-    if enum is not None:
-        _check_type(checker, node, kind, pattern_type)
-        checked = _check_case(checker, node, parts, enum, pattern_type, depth)
-        if checked is None:
-            return _recover_as_wildcard(checker, node, depth)
-    elif parts[0] in origin.records and len(parts) == 1:
-        _check_type(checker, node, kind, RecordType(parts[0]))
-        fields, spaces, bound = _check_fields(checker, node, origin.records[parts[0]], depth)
-        checked = CheckedPattern(["record", fields], Constructor("record", spaces), bound)
-    else:
-        label = _label_for_unknown(checker, origin, parts[0], inner)
-        checker.error("RWF0203", f"cannot find record or enum `{parts[0]}`", node.name.span, label)
+    checked = _check_record_or_enum(checker, node, kind, depth)
+    if checked is None:
         return _recover_as_wildcard(checker, node, depth)
+    # Against an `Order?`, the pattern `Order` matches only where a value is present.
     if isinstance(kind, OptionalType):
         return CheckedPattern(checked.ir, Constructor("some", (checked.space,)), checked.bound)
     return checked
+
+
+def _check_record_or_enum(
+    checker: Expressions, node: ast.ShapePattern, kind: Type, depth: int
+) -> CheckedPattern | None:
+    """Look up a pattern's name, and check the pattern. Report an unknown name, and return None for it."""
+    parts = node.name.text.split(".")
+    # The type without its `?`.
+    matched = required(kind)
+    origin = checker.definitions
+
+    # `outcome` is the built-in enum that says how a concurrent branch has ended, unless an import has that name.
+    if parts[0] == "outcome" and "outcome" not in origin.imports:
+        result_type = matched.item if isinstance(matched, OutcomeType) else UNKNOWN
+        outcome = origin.outcome(result_type)
+        _check_type(checker, node, kind, OutcomeType(result_type))
+        return _check_case(checker, node, parts, outcome, OutcomeType(result_type), depth)
+
+    # Types are capitalized, so a lowercase name is the alias of an import.
+    if parts[0][0].islower():
+        imported = checker.imported(parts[0])
+        if imported is None:
+            checker.error("RWF0201", f"no file is imported as `{parts[0]}`", node.name.span)
+            return None
+        origin, parts = imported, parts[1:]
+
+    name = parts[0]
+    if (enum := origin.enums.get(name)) is not None:
+        _check_type(checker, node, kind, EnumType(name))
+        return _check_case(checker, node, parts, enum, EnumType(name), depth)
+    if name in origin.records and len(parts) == 1:
+        _check_type(checker, node, kind, RecordType(name))
+        fields, spaces, bound = _check_fields(checker, node, origin.records[name], depth)
+        return CheckedPattern(["record", fields], Constructor("record", spaces), bound)
+    label = _label_for_unknown(checker, origin, name, matched)
+    checker.error("RWF0203", f"cannot find record or enum `{name}`", node.name.span, label)
+    return None
 
 
 def _check_case(
@@ -272,27 +285,34 @@ def _check_failed_outcome(
     """
     outcome_fields = tuple(sub for sub in node.fields or () if sub.name.text in case.fields)
     error_fields = tuple(sub for sub in node.fields or () if sub not in outcome_fields)
+    error = _named_error(checker, outcome_fields)
+    if error is None or not error_fields:
+        return _check_fields(checker, node, case, depth)
+    fields, (name_space, message_space), bound = _check_fields(
+        checker, replace(node, fields=outcome_fields), case, depth
+    )
+    error_ir, error_spaces, error_bound = _check_fields(
+        checker, replace(node, name=error.name, fields=error_fields), error, depth
+    )
+    if any(space != WILD for space in error_spaces):
+        # `code: 51` matches only some failures named "Declined". But `Failed` has spaces just for its name and message.
+        # So pretend that the pattern requires one made-up message, which keeps it from covering all those failures.
+        message_space = Constructor(repr(error_ir))
+    # At run time, the error's fields are in the outcome's `details`.
+    fields.append(["details", ["error_fields", error.name.text, error_ir]])
+    return fields, (name_space, message_space), bound + error_bound
+
+
+def _named_error(checker: Expressions, fields: tuple[ast.FieldPattern, ...]) -> Shape | None:
+    """Return the declared error that a field such as ``name: "Declined"`` names, if any."""
     error = None
-    for sub in outcome_fields:
+    for sub in fields:
         match sub:
             case ast.FieldPattern(_, ast.Ident(_, "name"), ast.LiteralPattern(_, literal)):
                 error = checker.definitions.known.errors.get(str(literal.value))
             case _:
                 pass
-    if error is None or not error_fields:
-        return _check_fields(checker, node, case, depth)
-    fields, (name, message), bound = _check_fields(
-        checker, replace(node, fields=outcome_fields), case, depth
-    )
-    inner, spaces, error_bound = _check_fields(
-        checker, replace(node, name=error.name, fields=error_fields), error, depth
-    )
-    if any(space != WILD for space in spaces):
-        # The pattern matches only some failures with this name, but the space has no column for the error's fields. So
-        # put a made-up literal into the column of the message, which keeps the case from covering them all.
-        message = Constructor(repr(inner))
-    fields.append(["details", ["error_fields", error.name.text, inner]])
-    return fields, (name, message), bound + error_bound
+    return error
 
 
 def _check_fields(

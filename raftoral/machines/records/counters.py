@@ -88,13 +88,15 @@ class Cause(NamedTuple):
 def add(txn: Transaction, run: Run, delta: int) -> None:
     """Add a run to the counters (1) or remove it (-1), if the cursor has passed it."""
     cursor = txn.get(CURSOR)
-    # The group does not count yet, or the backfill will count this run later.
-    # ``list_key(EVERYTHING, ...)`` is the run's key in the index of all runs, which is sorted by start time.
-    if cursor is None or keyspace.list_key(keyspace.EVERYTHING, run.started_at, run.id) > cursor:
+    # The group does not count yet.
+    if cursor is None:
+        return
+    # This is the run's key in the index of all runs. If it lies after the cursor, the backfill will count the run.
+    if keyspace.list_key(keyspace.EVERYTHING, run.started_at, run.id) > cursor:
         return
     keyspace.add(txn, f"{_TOTALS}{run.status}/{run.version}/{run.name}", delta)
-    # The status "cancelled" counts as a cause only if the run is ``overdue``: its time limit has cancelled it.
-    if run.status in ("failed", "parked", "paused") or (run.overdue and run.status == "cancelled"):
+    is_cancelled_by_limit = run.overdue and run.status == "cancelled"
+    if run.status in ("failed", "parked", "paused") or is_cancelled_by_limit:
         if delta > 0:
             _add_cause(txn, run, _cause_of_status(txn, run))
         else:

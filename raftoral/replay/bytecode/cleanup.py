@@ -32,7 +32,7 @@ from types import GeneratorType
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
     from types import CodeType, FrameType
 
 _NO_FALL_THROUGH: Final = frozenset(
@@ -113,17 +113,7 @@ class Handlers:
             if offset in self._index
         }
         """Where an exception in each instruction leads. Instructions are identified by their index."""
-        self._exits: set[int] = set()
-        """The exit blocks of all handlers. ``_except_exits`` has only those of `except` blocks."""
-        self._except_exits: set[int] = set()
-        for n, instruction in enumerate(self._instructions):
-            if instruction.opname == "PUSH_EXC_INFO":
-                self._exits.add(self._exception_target[n])
-                if self._instructions[n + 1].opname == "POP_TOP":  # A bare `except`.
-                    self._except_exits.add(self._exception_target[n])
-            # These compare the exception with the class of an `except` or an `except*`.
-            elif instruction.opname in ("CHECK_EXC_MATCH", "CHECK_EG_MATCH"):
-                self._except_exits.add(self._exception_target[n])
+        self._exits, self._except_exits = self._find_exits()
         # The index and the line of each `yield`, which are the places at which a generator can be suspended.
         yields = [
             (n, instruction.positions.lineno)
@@ -133,24 +123,34 @@ class Handlers:
         # `_cleanup_exit` recognizes only the copy of a `finally` that an exception enters. The copies for normal exits
         # have the same line numbers, so a set of lines covers them too.
         self.cleanup = {line for n, line in yields if self._cleanup_exit(n) is not None}
-        # Depending on the version, a suspended frame points at its `yield` or at the next instruction.
-        self.unwinding = {
-            instruction.offset
-            for n, _ in yields
-            if self._cleanup_exit(n) is not None
-            for instruction in self._instructions[n : n + 2]
-        }
+        self.unwinding = self._offsets(n for n, _ in yields if self._cleanup_exit(n) is not None)
         """The offsets at which a frame is suspended in clean-up code that is handling an exception."""
-        self.handling = {
-            instruction.offset
-            for n, _ in yields
-            if any(self._enclosing_exits(n))
-            for instruction in self._instructions[n : n + 2]
-        }
+        self.handling = self._offsets(n for n, _ in yields if any(self._enclosing_exits(n)))
         """The same for any handler, whether or not it is clean-up."""
         # A line can have several copies, as in a `finally`. It is guarded only if all of them are.
         unguarded = {line for n, line in yields if not self._is_guarded(n)}
         self.guarded = {line for _, line in yields} - unguarded
+
+    def _find_exits(self) -> tuple[set[int], set[int]]:
+        """Return the exit blocks of all handlers, and those of the `except` blocks among them."""
+        exits, except_exits = set[int](), set[int]()
+        for n, instruction in enumerate(self._instructions):
+            if instruction.opname == "PUSH_EXC_INFO":
+                exits.add(self._exception_target[n])
+                # A bare `except` discards the exception at once.
+                if self._instructions[n + 1].opname == "POP_TOP":
+                    except_exits.add(self._exception_target[n])
+            # These compare the exception with the class of an `except` or an `except*`.
+            elif instruction.opname in ("CHECK_EXC_MATCH", "CHECK_EG_MATCH"):
+                except_exits.add(self._exception_target[n])
+        return exits, except_exits
+
+    def _offsets(self, yields: Iterable[int]) -> set[int]:
+        """Return the values that ``f_lasti`` can have in a frame that is suspended at one of these instructions.
+
+        Depending on the version of Python, it points at the `yield` or at the next instruction.
+        """
+        return {instruction.offset for n in yields for instruction in self._instructions[n : n + 2]}
 
     def _unwind_blocks(self, n: int) -> Iterator[int]:
         """Yield the blocks that an uncaught exception in an instruction passes through, innermost first."""
@@ -212,7 +212,10 @@ class Handlers:
                 continue
             seen.add(n)
             instruction = self._instructions[n]
-            depth += (instruction.opname == "PUSH_EXC_INFO") - (instruction.opname == "POP_EXCEPT")
+            if instruction.opname == "PUSH_EXC_INFO":
+                depth += 1
+            elif instruction.opname == "POP_EXCEPT":
+                depth -= 1
             yield instruction, depth
             if n in self._exception_target:
                 todo.append((self._exception_target[n], depth))
