@@ -128,6 +128,7 @@ def deliver(context: CommandContext, ask: commands.AskRun, apply: Apply) -> Resu
     # own, and ``ask.withdraws`` is then the number of the ask that it takes back.
     group, number = context.origin
     ask_number = ask.withdraws or number
+    # `check_slot` raises if the target's id belongs to another group, or if this group has passed it on (`fenced`).
     try:
         check_slot(context.txn, ask.run_id, fenced=True)
     except Refused:
@@ -162,6 +163,7 @@ def deliver(context: CommandContext, ask: commands.AskRun, apply: Apply) -> Resu
         )
     elif ask.verb == "result":
         _await_end(context, waiter)
+    # The usual case: apply the signal, update or cancellation that the ask wraps.
     elif isinstance(command := commands.decode(ask.command), _COMMANDS[ask.verb]):
         _conclude(context, waiter, apply(context, ask.command))
     elif isinstance(command, _OF_TOPICS) and ask.verb == "signal":
@@ -221,8 +223,8 @@ def _await_end(context: CommandContext, waiter: Waiter) -> None:
         code, message = purged_runs.missing_run_error(context.txn, waiter.target)
         waiters.fail(context, waiter, _ERROR_NAMES[code], message)
     elif run.live:
-        # A signal can start the target again when it completes. An ask from before that signal gets the old run's
-        # result, and a later one the new run's, so note the log index.
+        # A signal may be waiting to start a new run under this id, once the present one completes. An ask from before
+        # that signal gets the present run's result, and a later one the new run's. The log index tells them apart.
         waiters.add(context.txn, waiter._replace(log_index=context.index))
     else:
         end = history.decode(runs.last_event(context.txn, run))

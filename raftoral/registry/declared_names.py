@@ -115,9 +115,12 @@ def _union_sets(
 ) -> Iterator[frozenset[str]]:
     """Yield the name set of each union among ``parts``, labelled with the places that have that union.
 
-    One more set, labelled `PLACES`, lists every place that has any class of the application. Suppose that no union has
-    the label of ``refund``. If that set has the label, ``refund`` is known to return no union. Otherwise nothing is
-    known about it.
+    If there are any, one more set lists the places that were examined and have a class of the application::
+
+        {"Card", "Voucher", "@union", "@activity pay"}
+        {PLACES, "@activity pay", "@activity refund"}
+
+    Together these show that ``refund`` returns no union. About a place that neither set has, nothing is known.
     """
     # The labels of each union, by the names of its classes. `UNION` is "@union".
     labels = {names: {UNION} for part in parts for names in _alternatives(part)}

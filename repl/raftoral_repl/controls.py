@@ -156,8 +156,8 @@ def needed_operator_until(run: History | ForkRun, until: int = NEVER) -> int:
     controls = run.controls
     ends = [each.end for each in controls.operator_waits if each.start <= until]
     for path, child in run.children.items():
-        # `children` also has the run's own next generation, which shares its `newest` one, and counts without a time
-        # limit. A real child counts only for as long as the run has awaited it.
+        # A child counts only for as long as the run has awaited it. But `children` also has the run's own next
+        # generation, which always counts. It is recognized by having the same `newest` generation as the run.
         is_next_generation = child.newest is run.newest
         awaited = NEVER if is_next_generation else controls.awaited_until.get(path, 0)
         ends.append(needed_operator_until(child, min(until, awaited)))

@@ -310,11 +310,16 @@ def _check_calendar_time(value: object) -> datetime:
 def _check_duration(value: Any) -> timedelta:
     if (millis := millis_of(as_span(value))) < 0:
         raise ValueError("must not be negative")
-    # The round trip enforces the limit of the string form.
+    # A request has the duration as a string, such as "2h". Parse that here, to refuse what the node could not read.
     return as_span(format_span(span_of(millis)))
 
 
 # ------------------------------------------------------------------ the application's values
+# A packed value has one of three sizes, and its check returns accordingly:
+#
+#     short   up to `SMALL_BYTES_MAX`   the stored form
+#     long    up to `VALUE_BYTES_MAX`   the stored form; for the payload of a message, a `Checked` with its bytes
+#     large   more                      a `Checked` with `is_large`
 class Checked(NamedTuple):
     """What a check returns for a long value: its ``stored`` form, and two facts for its operation.
 
@@ -337,7 +342,8 @@ def _check_value(value: object, check: Callable[[bytes], bytes] = check_items) -
 def _check_large(stored: object, data: bytes, check: Callable[[bytes], bytes]) -> object:
     """Finish the check of a value whose packed ``data`` exceeds `VALUE_BYTES_MAX`.
 
-    Dropping the names of its enum members may bring it within that size. Otherwise ``check`` limits its items.
+    An enum member may be stored with its name beside its number. Dropping those names may bring the value within that
+    size. Otherwise it is large, and ``check`` raises if it has too many items.
     """
     data = member_names.fit(data)
     if len(check(data)) > VALUE_BYTES_MAX:
@@ -348,7 +354,8 @@ def _check_large(stored: object, data: bytes, check: Callable[[bytes], bytes]) -
 def _check_payload(value: object) -> object:
     """Like `_check_value`, but keep the bytes of a long payload, so that the node need not pack it again."""
     data = None
-    # Try to pack an object or a container in one pass. The result is None if the fast path cannot do that.
+    # As an optimization, pack an object or a container without building its stored form first. That gives the same
+    # bytes as the general path below, or None.
     if type(value) not in PRIMITIVE_TYPES and not isinstance(value, Tagged):
         from raftoral.convert import fast  # Imported late, since most commands send no payload.
 

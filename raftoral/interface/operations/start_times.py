@@ -76,6 +76,7 @@ class PlannedStart(NamedTuple):
     @property
     def is_cancelling(self) -> bool:
         """Whether the run is live, and was asked to cancel."""
+        # These are the statuses of a run that has not ended.
         return self.cancel_asked and self.status in ("running", "paused", "parked")
 
 

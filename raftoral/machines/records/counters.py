@@ -122,7 +122,7 @@ def _cause_of_status(reader: Reader, run: Run) -> Cause:
         return Cause(DELAYED, run.name, run.version, step="", detail="")
     # An encrypted reason has other bytes in each run, so use the form that equal reasons share.
     step, detail = "", sealed_texts.comparable(run.reason)[:200]
-    # The run has failed. Its history shows the error, and the step that raised it.
+    # Of these runs, only a failed one is not live. Its history shows the error, and the step that raised it.
     if not run.live:
         detail, event = find_failure(reader, run)
         step = "" if event is None else step_name(event)
