@@ -104,9 +104,8 @@ class BugTracker:
         # callback that is already open, so that whoever has its token can complete it.
         if not self._pending.withheld_from or branch is None or isinstance(wait, CallbackWait):
             return False
-        # Suppose that another branch was already waiting for `charge` when the bug happened. That step goes on. But a
-        # step that any branch has yielded with the clean-up or later is withheld too. Both times are positions in the
-        # history.
+        # Suppose that the clean-up began after event 7 of the history. Another branch that has waited for `charge`
+        # since event 5 goes on. But a wait that began after event 7 or later is withheld, in whichever branch.
         since = branch.blocked_since
         return any(each.withheld_from and each.since <= since for each in self._unwindings.values())
 
@@ -184,7 +183,11 @@ class BugTracker:
     def _check_for_bug(self, branch: Branch, *, is_unwinding: bool) -> None:
         """Withhold the effect that a branch has just yielded, if it is clean-up after a bug that nothing can handle.
 
-        ``is_unwinding`` says that the effect comes from clean-up code to which an exception has led.
+        ``is_unwinding`` says that the branch is in clean-up code, such as a `finally`, while an exception propagates.
+
+        This also keeps the branch's record in `_unwindings`. In the module's example, ``unlock`` creates the record. A
+        second effect of that `finally` leaves it as it is. The first effect outside the `finally`, or the end of the
+        branch, removes it.
         """
         assert self.body is not None
         # `error` is the bug that the branch is cleaning up after, if any. `escapes` says that no handler can catch it.
@@ -242,9 +245,9 @@ class BugTracker:
     def _release_if_recorded(self, branch: Branch) -> None:
         """Release a branch's clean-up if the history has recorded it.
 
-        The caller has found that the history's next event belongs to this branch. It must then match the oldest event
-        that the branch has yielded and that is not committed, ``uncommitted[0]``. If that one is withheld, like
-        ``unlock`` in the module's example, the history shows that the clean-up has run before.
+        Suppose that the history of the module's example already has ``unlock``. A replay withholds that step at first,
+        and then finds that the history's next event belongs to this branch. That event must match the branch's oldest
+        uncommitted one, whose sequence number is ``uncommitted[0]``. If that is withheld, the clean-up has run before.
         """
         unwinding = self._unwindings.get(branch)
         if (

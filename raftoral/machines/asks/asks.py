@@ -17,10 +17,15 @@ A sender that no longer wants an update *withdraws* it (`withdraw`), and the tar
 the target's code cannot read a message, the sender may *park*: it is blocked until a deploy or an operator resumes it,
 and the message is then sent again (`resend_refused`).
 
-The steps of *topics*, which deliver events to runs by a business key, are asks too. Each key has a built-in run, its
-*hub*, which keeps the events (`raftoral.machines.topics.hubs`). To subscribe is to ask that run. Two of these asks need
-no message, and the sender's own group replies at once: a repeated `Subscribe`, and the step in which a hub's code asks
-when its next event expires.
+A *topic* delivers events to runs by a business key, such as an order's number. Each key has a built-in run, its *hub*,
+which keeps the events (`raftoral.machines.topics.hubs`). To subscribe is to ask that run. Two such asks need no
+message, since the sender's own group replies (`_post_for_topic`):
+
+- A run subscribes to a key to which it is subscribed already.
+- A hub asks when its next event expires, so that it can sleep until then.
+
+``context.supports(feature)`` is false for a log entry that was written before the cluster had that feature. Such an
+entry must keep the effect that it had then, or replicas would differ.
 """
 
 from __future__ import annotations
@@ -125,8 +130,6 @@ def request(context: CommandContext, run: Run, event: history.RunAsked) -> Run:
         raise Refused("stale", f"step `{event.path}` was sent already")
     send_queue.check_capacity(context.txn)
     _post(context, run, event)
-    # `supports("topics")` is false for a log entry that was written before the cluster had topics. Such an entry must
-    # keep the effect that it had then, or replicas would differ. The other uses of `supports` have the same reason.
     if subscriptions.step_name(event) == topic_ids.SUBSCRIBE and context.supports("topics"):
         # This flag tells later commands that the run may have subscriptions to look up.
         return run._replace(subscribes=True)
@@ -155,9 +158,9 @@ def _post_for_topic(context: CommandContext, run: Run, event: history.RunAsked) 
     """Handle an ask whose target belongs to a topic: a hub's own step, a `Subscribe`, an `Unsubscribe` or any other."""
     txn, step = context.txn, subscriptions.step_name(event)
     unsent = OpenAsk(event.verb, event.target, event.id, number=0)
-    # A hub's own code asks when its next event expires. That ask names no other run: its target is just the prefix of
-    # all hub ids. Its name, such as "expire 604800000 must_read", carries the topic's settings: how long to keep
-    # events, and whether each must be read. The group can read a name even if the run is encrypted.
+    # A hub asks when its next event expires. That concerns no other run, so the target is just the prefix of hub ids.
+    # The ask's name carries the topic's settings, since the group can read a name even if the run is encrypted. With
+    # "expire 60000 must_read", `keep_ms` is 60000, and each event must be read.
     if event.target == topic_ids.PREFIX and (keep_ms := topic_ids.keep_in(event.name)):
         hubs.set_must_read(txn, run.id, must_read=event.name.endswith(topic_ids.MUST_READ))
         hubs.drop_expired(context, run.id, keep_ms)
@@ -301,9 +304,13 @@ def close_all(context: CommandContext, run: Run) -> None:
 def _post_withdrawal(
     context: CommandContext, run: Run, path: str, ask: OpenAsk, *, awaits: bool
 ) -> None:
-    """Tell the target to forget an ask that has no reply yet. With ``awaits``, the sender still wants a reply."""
+    """Tell the target to forget an ask that has no reply yet.
+
+    With ``awaits``, the sender still wants a reply: `Cancelled` if its update was unread, and otherwise the response.
+    """
     # A signal or a cancellation leaves nothing to take back. An update may still be unread in the target's mailbox, and
     # a "result" ask is registered there until the target ends.
     if ask.verb in ("update", "result") and not ask.value:
+        # `withdraws` names the message to take back. `Say` is a message that carries only a command, and no payload.
         command = replace(_command(run, path, ask), withdraws=ask.number, awaits=awaits)
         send_queue.post(context, send_queue.Say(ask.target, command.encode()))

@@ -12,12 +12,13 @@ needs special care when a retry drops it:
 
 `final_cleanup` and `cleanup_after_repeated` find such steps.
 
-A *group* is a set of concurrent branches. A step's *lane* lists the groups and branches around it, outermost first: it
-is ``()`` in the main code, ``(group, branch)`` inside one branch, and two items longer for each further level.
+A *path* is a step's name in its run, and a *compensation* is a step that undoes another. A *group* is a set of
+concurrent branches. A step's *lane* lists the groups and branches around it, outermost first: it is ``()`` in the main
+code, ``(group, branch)`` inside one branch, and two items longer for each further level.
 
-Only retries that earlier releases have put into the Raft log drop a step with an effect, such as `unlock`; a new one is
-refused instead. Every replica must apply those old entries alike, so a change to the results of these functions
-requires a new cluster format (`raftoral.formats`).
+This release refuses a retry that would drop a step with an effect, such as `unlock`. But earlier releases accepted it,
+and their retries may still be in the Raft log, which every replica must apply alike. So a change to the results of
+these functions requires a new cluster format (`raftoral.formats`).
 """
 
 from __future__ import annotations
@@ -104,8 +105,8 @@ def final_cleanup(events: Sequence[Event], since: int) -> set[str]:
     # Fast path: the run has no clean-up.
     if not marked:
         return marked
-    # The scan runs backwards, so `ordinary` has the ordinary steps that come later in the history. `has_event_after`
-    # ignores those in a concurrent branch, which do not show that this branch went on.
+    # The scan runs backwards, so when it reaches `unlock`, `ordinary` has the lanes of the ordinary steps after it.
+    # `has_event_after` says whether the code went on to one of them. A step in a concurrent branch does not count.
     lanes, ordinary, final = lanes_of(events), LaterEvents(), set[str]()
     for at, event in reversed([*enumerate(events)]):
         if isinstance(event, ActivityEnded | ChildRequested) and event.cleanup:

@@ -16,6 +16,9 @@ If node 4 has a replica, it is woken when it applies the change itself.
 Here a *topic* is one aspect of one run, and has nothing to do with `raftoral.Topic`. A notification only says that the
 topic has changed. Each waiter then checks the state itself, so a spurious notification costs just one extra check.
 
+If the cluster has got more groups, an id that is used again may belong to another group than before. A waiter at the
+earlier group would never be notified, so it gets `UnknownRun` (`Subscriptions._check_stays`).
+
 Invariants:
 
 - A waiter is woken by every change after its last check, and also when no member can notify it any more.
@@ -162,7 +165,7 @@ class Subscriptions:
                     for each in topics:
                         await self._subscribe(each)
                     result = await check()
-                # Once the cluster `has_grown` by more groups, a run's id can pass to another group; see `_check_stays`.
+                # The cluster has got more groups, so the run's id may have passed to another one.
                 if result is None and self._routing.locator.has_grown:
                     # A replica that lacks the run may just be behind, so it must confirm that it is not.
                     await self._check_stays(topic, Confirm.IF_ABSENT)
@@ -190,7 +193,8 @@ class Subscriptions:
         run stays in group 1 until that group deletes it, and a later ``order-1`` starts in group 5. Group 1 would never
         report a change of that run, so a waiter there would wait forever.
 
-        ``confirm`` says when the replica that is asked must first confirm with its majority that it is up to date.
+        This asks a replica of the topic's group whether the id has left it. ``confirm`` says when that replica needs a
+        read barrier first: only if it lacks the run (`IF_ABSENT`), or `NEVER`.
         """
         locator, (group, run_id, _) = self._routing.locator, topic
         # `chain` lists the groups that may have the id, oldest first. No id leaves the last of them.
@@ -396,8 +400,8 @@ def _aspects(event: execution.Event) -> tuple[RunId, tuple[str, ...]]:
         # The run has started, or has started a new history under the same id.
         case execution.RunCreated(run) | execution.Regenerated(run):
             return run.id, (STEPS, STATE, ITEMS)
-        # The run's record has changed, but not its history: it has another owner, say, or is blocked. ``held`` is set
-        # while it waits for an operator's decision on a step, so those who watch its steps are woken too.
+        # The run's record has changed, but not its history: another node executes it, say, or it is blocked. ``held``
+        # is set while it waits for an operator's decision on a step, so those who watch its steps are woken too.
         case execution.OwnerChanged(run) | execution.Parked(run):
             return run.id, (STEPS, STATE) if run.held else (STATE,)
         case execution.Forgotten(run_id):  # The run was deleted.
