@@ -1,16 +1,21 @@
-"""What the steps in a `try` declare in ``raises``, and whether an `except` for a class gets their failures (RPY28).
+"""Tells the lint whether an `except` around some steps can ever run (rule RPY28).
 
-With ``raises=(CardDeclined,)``, ``except CardDeclined`` runs. Without it the step is held, and ``except ValueError``
-does not run even if that is the base of `CardDeclined`; see `raftoral.replay.declared_errors`.
+    try:
+        yield Compute("charge", charge, card).raises(CardDeclined)
+    except CardDeclined:
+        ...
 
-A step is *held* when it waits for an operator instead of raising. An error *leaves doubt* if the step's work may have
-been done, as after a timeout. Such an error holds the step even if it is declared, unless the step is ``best_effort``.
+A `Compute` step runs an activity, and a `CallWorkflow` step a child workflow. This handler runs only because the step
+*declares* the error, with ``raises`` here or on the activity's decorator. Without that, the step is *held*: it waits
+for an operator instead of raising. Two more rules apply:
 
-`raftoral.lint.traps` reports the handlers that can never run, from the `Declarations` that are collected here. A
-`Target` is what a name in the source resolves to: a `Class` of the project, a `Builtin`, or something `External`.
+- ``except ValueError`` does not run, even if that is the base of `CardDeclined`.
+- An error *leaves doubt* if the step's work may have been done, as after a timeout. Such an error holds the step even
+  if it is declared, unless the step has the option ``best_effort``.
 
-``names.target`` and ``names.top`` find the `Target` of an expression, in a function and at a module's top level.
-``effect`` is the kind of a step: "Compute" runs an activity, and "CallWorkflow" a child workflow.
+`Declarations` collects what the steps of one `try` declare, and compares that with a handler's class, ``caught``. The
+lint reads only source, so it knows a class as a `Target`: a `Class` of the project, a `Builtin`, or an `External` name
+from a library. ``names`` resolves an expression to its `Target`, or to None if the source does not show it.
 """
 
 from __future__ import annotations
@@ -37,6 +42,7 @@ if TYPE_CHECKING:
 
 _DEPTH_MAX: Final = 20
 """Ends a cycle of constants or of base classes."""
+# The classes above all errors, as a `raises` may give them: by name, or as the class itself.
 _ROOTS: Final = ("Exception", "BaseException", Builtin("Exception"), Builtin("BaseException"))
 
 
@@ -56,14 +62,14 @@ class Declarations:
         """Add what one call declares. ``Compute(...).raises(A)`` is two calls, and each is passed here by itself."""
         if effect not in ("Compute", "CallWorkflow"):
             return
-        # An option such as `.raises(...)`, and not the call of `Compute` or `CallWorkflow` itself.
+        # This call is an option such as `.raises(...)`. The innermost call of the chain is the step itself.
         if innermost_call(call) is not call or isinstance(names.target(call.func), Function | None):
             self.options.add(method := getattr(call.func, "attr", ""))
             if method == "raises":
                 self._add(names, call.args)
             return
         self.has_activities |= effect == "Compute"
-        # The first argument is the step's key.
+        # In `Compute("charge", charge, card)`, the function follows the name of the step.
         function = call.args[1] if len(call.args) > 1 else None
         # A name in a string, or a lambda, brings no decorator with `raises`.
         if isinstance(function, ast.Constant | ast.JoinedStr | ast.Lambda):
@@ -116,7 +122,8 @@ class Declarations:
 
     def may_declare(self, names: Names, caught: Target) -> bool:
         """Return whether ``caught`` may be a declared class, or a subclass of one."""
-        # To be caught by a class, a step's failure must be an instance of it. `can_catch` says if Python allows that.
+        # The workflow does not get the activity's own exception, but one whose class is made to derive from the
+        # declared classes. Python does not allow that for every class, and `can_catch` tries it.
         if (kind := loaded_class(caught)) is not None and not can_catch(kind):
             return False
         lineage = _lineage(names, caught)
@@ -124,13 +131,15 @@ class Declarations:
         for error in self.errors:
             if error in _ROOTS:
                 continue  # Declaring `Exception` lets no more specific handler run.
-            # A name may match any base of `caught`, also one that the source does not show. A class of the project must
-            # be among the known bases. For a library's class, whatever is unknown on either side counts as a match.
+            # `lineage` has `caught` and its bases, and contains None if some bases are unknown.
             if isinstance(error, str):
+                # As in `raises="CardDeclined"`. An unknown base may have that name too.
                 is_match = error in known or None in lineage
             elif isinstance(error, Class):
+                # A class of the project must be among the known bases.
                 is_match = error in lineage
             else:
+                # A builtin, a library's class, or None. Whatever is unknown on either side counts as a match.
                 base = error and loaded_class(error)
                 is_match = base is None or base in lineage or None in lineage
             if is_match:
@@ -212,8 +221,9 @@ def leaves_doubt(caught: Target) -> bool:
     if isinstance(caught, Class):
         return False
     name = _name_of(caught)
-    # Only the name is known here. So the run time's two classifiers get a stand-in class and a stand-in stored failure
-    # (`[name, message, details]`) with that name. `UNKNOWN` means that the response was lost or late.
+    # Ask the two functions with which a node judges real errors. One takes a class, and the other a stored failure,
+    # `[name, message, details]`, so make up one of each with this name. `UNKNOWN` means that the response was lost or
+    # late.
     is_lost = classify_by_name(type(name, (), {})) == UNKNOWN
     return is_lost or is_timeout(caught) or outcome_unknown([name, "", {}])
 
@@ -243,6 +253,7 @@ def is_failure_class(names: Names, kind: Class) -> bool:
 def _lineage(names: Names, target: Target | None, depth: int = 0) -> list[Target | type | None]:
     """Return a class and its bases. None stands for those that are unknown."""
     if isinstance(target, Class) and depth < _DEPTH_MAX:
+        # `top` resolves an expression at the top level of a module.
         bases = (names.top(target.module, each) for each in target.node.bases)
         return [target, *(each for base in bases for each in _lineage(names, base, depth + 1))]
     kind = target and loaded_class(target)

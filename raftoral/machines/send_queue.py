@@ -14,6 +14,13 @@ only joins it. After the child was purged, the copy would start it again, and pa
 started cannot be purged until the watermark passes that message and *releases* the run. A message that must not be
 applied twice even before then leaves a *receipt*.
 
+The sender's side has two more jobs:
+
+- A parent may stop wanting a child whose `Begin` is still pending. A cancellation could then arrive before the start.
+  So `close` only notes it in the `Begin`, and `acknowledge` posts it once the start is handled.
+- One event of a topic may go to thousands of subscribers. Their messages share one stored payload, which is deleted
+  with the last of them.
+
 `raftoral.runtime.control.delivery` is the leader's part. Stored names call the send queue "outbox".
 
 Invariants:
@@ -311,16 +318,15 @@ def acknowledge(context: CommandContext, command: commands.MessagesDone) -> list
         match message:
             case None:
                 continue
-            # `then` has the policy of a close that must follow this start: `close` was called while the start was
-            # pending, or the start of a closed child was posted again.
+            # The run was closed while its start was pending, and `then` says how.
             case Begin(run_id, parent, then=then) if then:
                 # That close is outdated if the parent was retried meanwhile, and wants the child again.
                 if not _is_requested_again(context.txn, parent, run_id):
                     _post_close(context, run_id, then)
             case Say(about=about) if about:
                 run = runs.find(context.txn, RunId(about))
-                # A run names the message that reports its end in `end_message`, and cannot be purged until that is
-                # cleared.
+                # This message has reported the end of the run `about`, for example to its parent. The run cannot be
+                # purged while its `end_message` names a pending report, so clear that.
                 if run is not None and run.end_message == number:
                     runs.put(context.txn, run._replace(end_message=0), run)
             case _:
@@ -403,12 +409,12 @@ def accept(context: CommandContext, group: int, number: int, low: int) -> bool:
 
 def record_receipt(txn: Transaction, group: int, number: int) -> bool:
     """Record that a message from ``group`` is handled, until the watermark passes it. Return False if it was before."""
-    # The runs that messages have started are indexed by (group, number, run id). A receipt is an entry of that index
-    # with an empty id, so `_release_runs_of` removes it too.
+    # Each run that a message has started has a key (group, number, run id), which `_release_runs_of` deletes once the
+    # watermark has passed that number. A receipt must last just as long, so it is such a key without an id.
     key = keyspace.started_by_key(group, number, run_id="")
     if txn.get(key) is not None:
         return False
-    # Receipts below the watermark are deleted, but all those messages were handled.
+    # The receipt may have been deleted already. But the watermark passes only messages that were handled.
     if number < keyspace.number_of(txn.get(keyspace.watermark_key(group))):
         return False
     txn.put(key, b"")

@@ -101,6 +101,8 @@ def key_of(call: Invocation, parameters: Parameters, path: str) -> str:
 
 def converted_key_of(call: Invocation, function: Callable[..., Any], path: str) -> str:
     """Like `key_of` for a call by name, whose plain data is first converted to the type that ``function`` declares."""
+    # A call that names its activity by a string may pass a UUID as text, in upper or lower case. Both must give one
+    # key, so convert the text to the declared `UUID` first. Only the parameter with which the path starts is converted.
     args, kwargs = convert_arguments(
         function,
         call.args,

@@ -1,13 +1,19 @@
-"""Delivers the signals, updates and events of topics that a user sends in the debugger.
+"""Delivers the messages that a user sends in the debugger. An *update* is a signal that gets a response.
 
 An order waits for a child, and the child waits for the signal `approve`. The user stands at the end of the order, and
 types ``signal approve``. The order would never read it, so `send_message` gives it to the run that waits for it.
 `deliver` then says if the code has not received a message, and how it has responded to an update.
 
-A message goes to the run at a *route* (the step paths from the top-level run to a child run), after ``cut`` of its
-events. `NEXT` in a route leads to the run's next *generation*: its next history, as after continue-as-new.
-``session.run.root.at(route)`` is that run's history, whose ``trace`` is its replay, and whose ``times`` has one entry
-for each event. A *hub* is the built-in run for one key of a topic.
+The debugger has a tree of histories: the top-level run, ``session.run.root``, and its children. Two values say where a
+message arrives:
+
+- The ``route`` selects a history, ``root.at(route)``. It is ``()`` for the order, and ``("pay",)`` for the child of its
+  step `pay`. A run that continues as new begins another history, its next *generation*, at ``(*route, NEXT)``.
+- The ``cut`` is the number of events before the message. A history's ``times`` has one entry for each event, so
+  ``cut == len(times)`` is its end.
+
+A message ``with start`` also starts the run again if that completes without receiving it. `subscriptions` finds the
+topics whose events a run would get.
 """
 
 from __future__ import annotations
@@ -53,7 +59,8 @@ def _start_point(session: Session) -> tuple[Route, int]:
     if strip_restarts(run.route):
         raise UsageError("only its parent starts a child; go `up`, or omit `with start`")
     route = run.route
-    # As in `change_point`: in a live run (`now`), a second change goes to the end, so that it keeps the first.
+    # After a change, the user stands at the changed event, and a message sent from there would undo that change. So in
+    # a run that was read live from a cluster, which sets `now`, send it at the end instead.
     if run.root.now and follows_change(session, is_message=True):
         cut = len(run.current.times)
     # At the end of a generation, go on to the newest one.
@@ -69,6 +76,7 @@ def send_message(session: Session, kind: Literal["signal", "update"], rest: str)
     if match is None:
         raise UsageError(f"usage: {kind} NAME(ARGUMENTS) [with start]")
     name, arguments, with_start = match.groups()
+    # `change_point` is where any change applies, usually the position at which the user stands.
     (route, cut), top = change_point(session, is_message=True), session.run.root
     if with_start:
         route, cut = _start_point(session)
@@ -111,9 +119,12 @@ def deliver(
     def send(builder: ForkBuilder) -> None:
         builder.run.send(message)
 
+    # This calls `send` at the cut, lets the code run on, and switches the session to the resulting history. With
+    # `restarts`, the cut may lie after the end of the run. Its report is held back, to follow the message's outcome.
     lines = [*apply_and_report(session, route, cut, change, send, restarts=restarts)]
+    # Find the receiver in the new tree, which may no longer have this route.
     target = dict(session.run.root.tree()).get(route, session.run.current)
-    # A message with the same kind, name and payload is still in the mailbox.
+    # A message with the same kind, name and payload is still in the mailbox of its newest generation.
     if any(each[:3] == message[:3] for each in target.newest.messages):
         yield Line(f"the code has not received the {kind}; see `mailbox`", "note")
     elif kind == "update":
@@ -159,6 +170,8 @@ def describe_outcome(history: History, cut: int, update: Message) -> Output:
 
 def subscriptions(run: History, cut: int) -> list[str]:
     """Return the hubs to which a run subscribes after ``cut`` events."""
+    # A *hub* is the built-in run for one key of a topic. A run subscribes or unsubscribes with a step that sends a
+    # request to the hub, an `AskWait`. `ended` has the paths of the requests that have succeeded before the cut.
     waits = (wait for _, wait in run.trace.steps.values() if isinstance(wait, AskWait))
     ended = {
         each.path for each in run.trace.events[:cut] if isinstance(each, h.AskEnded) and each.ok

@@ -79,6 +79,7 @@ def decide_in_flight(
     """
     call = wait.effect.call
     is_past_deadline = wait.due is not None and wait.due <= state.now()
+    # `due` is the step's deadline. Until then, a paused run leaves its attempt alone.
     decision = Later(wait.due) if is_paused and not is_past_deadline else decide(wait, state)
     # The step was cancelled. Some attempts go on all the same, such as a synchronous function in a thread, which a node
     # cannot interrupt. The others end at once, with the failure `STOPPED`.
@@ -87,7 +88,8 @@ def decide_in_flight(
     # Any other decision, such as to record that the deadline has passed, holds as it would on a node.
     if not isinstance(decision, Later | Stop):
         return decision
-    # The attempt is still running. It needs a result, unless it has timed out by now.
+    # The attempt is still running. It needs a result, unless it has timed out by now. The argument of `Begin` is when
+    # to look at the step again, or None if no time matters.
     look_again_at = decision.at if isinstance(decision, Later) else decision.until
     if started is None or (limit := time_limit(wait, started)) is None:
         return Begin(look_again_at)

@@ -69,8 +69,8 @@ class UnstoredOutcomes:
             run, vault, own = cached.core.run, cached.vault, []
             for wait, event in cached.core.unstored_ends():
                 state, stored = _state_of(run, wait), event
-                # Only an encrypted run has a vault. `seal_event` encrypts the event, except for what must stay
-                # readable: the checkpoints by which runs are searched, and calls from before the encryption.
+                # Only an encrypted run has a `vault`. Encrypt the event as for the run's history; the other two
+                # arguments say which values stay readable there.
                 if event and vault is not None:
                     stored = b""  # If the encryption fails, the attempt counts as cut off.
                     with suppress(RaftoralError):
