@@ -11,14 +11,16 @@ The workflow's own line looks deterministic, but gives another id in each replay
 A *model* is a class with declared fields. Its validators and serializers are checked too, which run in ``Ticket(...)``
 and in ``ticket.model_dump()``.
 
-One case is left to `raftoral.lint.uses`: a direct call of a class whose own field has a function of the project as its
-factory. That module also selects the code that is hashed for a workflow's version, so extending it would change those
-hashes. This one reads the rest, such as lambdas, inherited and nested factories, validators and serializers.
+`findings` is the entry point. It reports a factory that is a lambda, a library's function, inherited, or in a nested
+model. The remaining case, a class's own factory that is a function of the project, is reported by `raftoral.lint.uses`
+if the class is called directly.
 
-`findings` is the entry point. `validators_digest` has a separate job: it hashes the source of the validators.
+`validators_digest` has a separate job: it hashes the source of the validators.
 
-A *cause* is a pair such as ("RPY11", "`uuid4` returns a different id each time"). `Names` resolves a name in the source
-to a `Class` or `Function` of the project, or to something `External`. `Model` reads the declaration of a class.
+A *cause* is a lint code with a message, such as ("RPY11", "`uuid4` returns a different id each time"). `Model` reads
+the declaration of a class. ``names`` resolves an expression to a `Class` or `Function` of the project, or to something
+`External`: ``names.target`` inside the checked function, and ``names.top`` at the top level of a module. `per_project`
+caches a function's results.
 """
 
 from __future__ import annotations
@@ -183,6 +185,7 @@ def _dumps(names: Names) -> Iterator[tuple[Class, ast.Call]]:
     for node in own_nodes(names.function.node):
         match node:
             case ast.Call(ast.Attribute(value, "model_dump" | "model_dump_json")):
+                # `kind` infers the class of the object.
                 if isinstance(owner := names.kind(value), Class):
                     yield owner, node
             case _:
@@ -191,6 +194,7 @@ def _dumps(names: Names) -> Iterator[tuple[Class, ast.Call]]:
 
 @per_project
 def _serializers(project: Project, owner: Class) -> list[Serializer]:
+    """Return what runs when a model is dumped: its serializers, and the models that are nested in it."""
     return [*Model(owner, Names.at_top(project, owner.module)).serializers()]
 
 
@@ -282,6 +286,7 @@ def _causes_in(names: Names, function: Function) -> Iterator[tuple[str, str]]:
 
 
 def _findings_of_plain(project: Project, function: Function) -> Findings:
+    """Return the results of all of the lint's checks for an ordinary function: its diagnostics and its callees."""
     is_known_to_yield_effects = False
     return findings_of(project, function, is_known_to_yield_effects)
 

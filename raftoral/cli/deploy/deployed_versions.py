@@ -4,9 +4,11 @@ Someone edits version 2 of `order`, and deploys it under the same number. Its li
 `conflict` returns an error. Or they deploy the unchanged files of version 2 to roll version 3 back. That is allowed,
 but new runs still take version 3, so `version_warnings` says so. It also warns of live runs whose code is missing.
 
-Each workflow version in the given files is a *candidate*, in Python or in our language `.rwf`, and the ``new`` ones are
-not deployed yet. Deployed `.rwf` code is fixed, but a Python workflow is *editable*: its function can change under its
-live runs. ``meaning_hash`` identifies a version's code, and a version's *share* is its percentage of the new runs.
+Each workflow version in the given files is a *candidate*, and the ``new`` ones are not deployed yet. Its ``kind`` is
+"python", or "rwf" for our own language. Deployed `.rwf` code is fixed. But each node imports Python code from its own
+files, so such a workflow is *editable*: its function can change under its live runs.
+
+``meaning_hash`` identifies a version's code, and a version's *share* is its percentage of the new runs.
 """
 
 from __future__ import annotations
@@ -69,12 +71,14 @@ def conflict(http: Client, deployed: Deployed, new: Definition) -> str:
     else:
         has_changed = bool(describe_changes(old, new))
     if has_changed:
-        # If the version of a called workflow has changed, name the first such call.
+        # The code may differ in the version of a child workflow that it calls. Name the first such call.
         for child, was, now in changed_children(old, new) if new.kind == old.kind == "rwf" else ():
             return (
                 f"{new} is deployed with a call of {child} version {was}, and this file calls version {now}, so "
                 f"nothing is deployed; give {new.name} a new version too"
             )
+        # List what has changed. For Python, that is each unsafe change of a model (a class whose objects are stored),
+        # or else the names of the changed parts. For `.rwf`, it is the changed imports.
         unsafe = [str(each) for each in changed_models(old, new) if not each.safe]
         changed = describe_changes(old, new) if new.kind == old.kind == "python" else ""
         verb = "have" if changed and len(changed_parts(old, new)) > 1 else "has"
@@ -100,6 +104,8 @@ def _deployed_warnings(
     """Yield warnings about versions that are already deployed. They do not block the deploy."""
     from raftoral.registry.contracts import is_mismatch
 
+    # The `.rwf` candidates that are deployed already. For each, `missing` returns {node: why it cannot run that
+    # workflow}. One such reason is a *mismatch*: the node's activities do not fit the workflow's declarations.
     old = [one.definition for one in candidates if one not in new and one.definition.kind == "rwf"]
     for definition, nodes in zip(old, http.missing(old) if old else [], strict=True):
         for node, why in nodes.items():
@@ -107,6 +113,7 @@ def _deployed_warnings(
                 yield f"{definition} does not match the activities of node {node}: {why}"
     candidate_keys = {(one.definition.name, one.definition.version) for one in candidates}
     yield from _newer_version_warnings(deployed, candidate_keys)
+    # A Python candidate has no `code` if the files only describe it, and do not contain its function.
     has_registry = any(one.definition.kind == "python" and one.code for one in candidates)
     yield from _missing_code_warnings(http, deployed, candidate_keys, has_registry=has_registry)
 
@@ -155,12 +162,14 @@ def _missing_code_warnings(
         example = next(chain.from_iterable(pages), None)
         if example is None:
             continue
+        # For each node, why it cannot run this version; empty if it can.
         missing_by_node = http.missing([http.definition(name, version)])[0]
         if all(missing_by_node.values()):
             problem = "no node has its code, so they are parked"
         elif has_registry:
             problem = "its code is not in these files, so they park once no node has it"
         else:
+            # Some node has the code, and these files do not show that it will go away.
             continue
         newer = max(versions_in_files, default="VERSION")
         yield (

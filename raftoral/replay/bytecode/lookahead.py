@@ -11,6 +11,11 @@ each by its *inlet*: the kind and the name of its message. `expressions` rebuild
 finds the values that this may have. Nothing is called. So of ``f"withdraw-{claim.id}"`` only the pattern ``withdraw-*``
 is known, and an effect that cannot be followed counts as a *doubtful* wait for any message.
 
+Each function here takes a suspended generator, and goes through its chain of ``yield from``, with a `Scope` for each
+frame. A frame ``is_ours`` if it runs Raftoral's own code. An inlet ``is_failing`` if the branch can raise after that
+wait. For a workflow in the `.rwf` language, the bytecode is only the interpreter's, so that supplies the answers itself
+(`declare`).
+
 No replay depends on the result. It only makes the run's node delay a message (`raftoral.owner.barrier`).
 """
 
@@ -97,6 +102,7 @@ def may_end_by_error(generator: object) -> bool:
 def _may_return_after_error(scopes: list[Scope]) -> bool:
     """Return whether some frame can return from a handler, and all its callers can then return too."""
     evaluator = Evaluator()
+    # Start with the outermost frame, so that the callers of each frame are known to be able to return.
     for scope in reversed(scopes):
         function = scope.function
         if not scope.is_ours and evaluator.may_return_after_error(scope):
@@ -111,7 +117,8 @@ def is_last(generator: object) -> bool:
     """Return whether a generator surely ends without another effect that takes time."""
     if isinstance(scopes := _scopes(generator), Declared):
         return scopes.is_last()
-    # Each branch of a race runs in a saga, which takes steps of its own only after a failure.
+    # Each branch of a race is wrapped in a `Saga`, which undoes its steps if it fails. That frame yields steps of its
+    # own only after a failure, so leave it out.
     own = (each for each in scopes if each.code is not Saga.__iter__.__code__)
     return not any(map(Evaluator().may_block, own))
 
@@ -132,10 +139,13 @@ def last_inlets(generator: object, inner: Iterable[Inlet] = ()) -> set[Inlet]:
     """Return the inlets of a generator's last waits. ``inner`` are those of the effect at which it is suspended."""
     if isinstance(scopes := _scopes(generator), Declared):
         return {*scopes.last()}
-    # The last waits of the frames seen so far, on their way to a `return` and to a `raise`.
+    # Go from the innermost frame outwards. Suppose that a helper waits for `withdraw` and returns. That wait is last
+    # only if its caller can then end without another effect that takes time. These two sets have the waits that are
+    # last so far, on their way to a `return` and to a `raise`.
     evaluator, before_return = Evaluator(), {*inner}
     before_raise = {each for each in before_return if each.is_failing}
-    # This search looks at every yield. It has a budget of its own, so that it cannot use up that of the last waits.
+    # An evaluator examines only a limited number of expressions. The search for helpers that can raise looks at every
+    # yield, so it gets an evaluator of its own.
     thorough = Evaluator(finds_failures=True)
     for scope in scopes:
         before_raise |= thorough.failures(scope)
@@ -147,6 +157,7 @@ def last_inlets(generator: object, inner: Iterable[Inlet] = ()) -> set[Inlet]:
         before_raise |= raising.inlets | (before_return if raising.may_pass else set())
         # If this frame must wait again before it returns, the waits of the frames inside it are not last.
         before_return = returning.inlets | (before_return if returning.may_pass else set())
+    # `failing` sets `is_failing` on each.
     return before_return | failing(before_raise)
 
 
@@ -156,9 +167,11 @@ def ends_at_once(generator: object, *, is_failing: bool) -> tuple[bool, bool]:
     ``is_failing`` says that this effect may raise.
     """
     if isinstance(scopes := _scopes(generator), Declared):
-        # A language states its last waits, but not which of them is running.
+        # A `Declared` lists the last waits, but does not say whether the current effect is one of them.
         may_end_now = any(scopes.last())
         return may_end_now, may_end_now
+    # Pass a made-up inlet for the current effect. If it comes back among the last ones, the generator can end directly
+    # after that effect.
     current = Inlet("current", "", is_failing=is_failing)
     found = [each for each in last_inlets(generator, {current}) if each.kind == current.kind]
     return bool(found), any(each.is_failing for each in found)
@@ -172,8 +185,10 @@ def needs_message(generator: object) -> bool:
     # The outermost frame runs last. Our own, such as a saga's, only pass the result on.
     for scope in (each for each in reversed(scopes) if not each.is_ours):
         ending = evaluator.ending(scope, scope.function.returns)
+        # Its last effect may be a step, which needs no message, or an effect that could not be followed.
         if ending.may_end_in_step or any(each.is_doubtful for each in ending.inlets):
             return False
+        # Every path to its `return` ends with a wait for a message. Otherwise the frames inside it decide.
         if not ending.may_pass:
             return True
     return False

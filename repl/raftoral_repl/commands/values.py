@@ -4,8 +4,11 @@ In `edit score result = old + 0.5`, the expression is evaluated among the variab
 value that it replaces. The result is then checked as a node would check it, so that the debugger does not show a
 history that no node could record.
 
-A ``wait`` is a pending step. A `ValueWait` is one for a time, a random number or an id. `Typed` pairs a value with its
-type, and a `Scope` is where an expression is evaluated.
+A ``trace`` is the replay of one history. Its ``code`` stands for the workflow in its language, Python or `.rwf`, and
+does the evaluating and encoding. A `Scope` has the variables for that, and `Typed` pairs a value with its type.
+
+A ``wait`` is a step as the code has requested it. A `ComputeWait` calls an activity. A `ValueWait` asks the node for
+the time, a random number, a UUID, or the ids of the run and its parent (`ThisRun`).
 """
 
 from __future__ import annotations
@@ -73,7 +76,7 @@ def evaluate_outcome(
     code = trace.code
     if not fails:
         return in_scope(session, lambda s: code.evaluate_result(text, s, wait), old)
-    # The step is an approval.
+    # The step is an approval: it waits for a person's decision.
     if wait.path.endswith(DECISION):
         raise UsageError(
             "an approval cannot fail; give a refusal as its result, or `advance` to its timeout"
@@ -87,9 +90,10 @@ def evaluate_error(code: Code, text: str, scope: Scope) -> Exception:
     """Evaluate an expression as an error. An undeclared bare name denotes an exception of the activity."""
     # The step may belong to a child in the other language, for which the prompt's variables mean nothing.
     own = scope if type(scope.code) is type(code) else code.empty_scope(scope.names)
-    # The name of a Python exception class.
+    # There are three forms. The first is the name of a Python exception class, as in `fails TimeoutError`.
     if re.fullmatch(r"[\w.]+", text) and (instance := code.exception(text, own)) is not None:
         return instance
+    # The second is any other capitalized name, as in `fails CardDeclined`. A `.rwf` workflow may declare that error.
     if re.fullmatch(r"[A-Z]\w*", text):
         declared = (
             code.inspector.workflow.definitions.known.errors if isinstance(code, RwfCode) else {}
@@ -101,6 +105,7 @@ def evaluate_error(code: Code, text: str, scope: Scope) -> Exception:
             return WorkflowFailed(text)
         # The declared error has fields, so let the language construct it, or say which are missing.
         text += "()"
+    # The third is an expression, as in `fails ValueError("no")` or `fails "no"`.
     error = code.evaluate(text, scope).value
     if not isinstance(error, str | Exception):
         raise UsageError("`fails` needs an error or a string")
@@ -110,6 +115,7 @@ def evaluate_error(code: Code, text: str, scope: Scope) -> Exception:
 def edited_input(session: Session, arguments: str) -> Value:
     """Return the run's input with some other ``arguments``. Refuses one that a node would refuse."""
     trace = session.trace
+    # `old` has the run's present arguments by name, which the new ones may use.
     code, old = trace.code, trace.code.given(session.run.current.started)
     given = in_scope(session, lambda scope: code.arguments(arguments, scope, old), old)
     stored = code.encode_input(given)
@@ -148,6 +154,8 @@ def edited_outcome(
 
 def _replaced(code: Code, wait: Wait, event: Any) -> dict[str, Typed]:
     """Return the value that an edit replaces, as `old` and under the key of its step. An error has none."""
+    # Only these events have a value: a received message, the value of a `ValueWait`, and the end of a step that has
+    # succeeded.
     if not (isinstance(event, h.MailReceived | h.ValueRecorded) or getattr(event, "ok", False)):
         return {}
     with suppress(RaftoralError):  # The code has changed, and no longer reads it.
@@ -158,6 +166,7 @@ def _replaced(code: Code, wait: Wait, event: Any) -> dict[str, Typed]:
                 value = Typed(RunInfo(*event.value))
             case _:
                 value = code.received(wait, event.value)
+        # `last_key` is the step's own name, without those of the loops and branches around it.
         return dict.fromkeys(("old", last_key(wait.path)), value)
     return {}
 
@@ -180,6 +189,7 @@ def _checked_value(wait: ValueWait, value: Any) -> Value:
                 return str(result_as(value, UUID))
             expected = "a UUID"
         case ThisRun():
+            # Accept a pair, or a record with the fields `id` and `parent`.
             ids = result_as(value)
             match [ids.get("id"), ids.get("parent")] if isinstance(ids, dict) else ids:
                 case [str(run_id), str() | None as parent]:

@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
 def end_of(wait: AskWait, outcome: Outcome) -> AskEnded:
     """Return the event that gives an ask a result or an error."""
+    # The event has the fields of an activity's end, but an ask has no attempts. `cleanup` says that code such as a
+    # `finally` block has made the call. For a failure, the field `outcome` says whether the ask had an effect.
     if not isinstance(outcome, BaseException):
         return AskEnded(
             wait.path, wait.call, ok=True, value=outcome, attempts=0, cleanup=wait.cleanup
@@ -85,6 +87,7 @@ def mock_runs(runs: Sequence[History], never_ms: int) -> dict[str, MockRun]:
     outcomes: dict[str, dict[tuple[str, str], list[Any]]] = {}
     for run in runs:
         ends = {each.path: each for each in run.trace.events if isinstance(each, AskEnded)}
+        # `spans` has the (start time, end time) of each step.
         spans, delivered = run.spans(), run.delivered_steps()
         for path, (_, wait) in run.trace.steps.items():
             # A delivered ask went to a run of the tree, which also runs in the test.
@@ -100,6 +103,7 @@ def mock_runs(runs: Sequence[History], never_ms: int) -> dict[str, MockRun]:
             if end is not None and not end.is_stopped:
                 outcome = end.value if end.ok else as_error(end.value)
                 millis = spans[path][1] - spans[path][0]
+            # `Takes` makes the mock respond only after that time.
             if millis:
                 outcome = Takes(format_span(span_of(millis)), outcome)
             outcomes.setdefault(target, {}).setdefault((ask.verb, ask.name), []).append(outcome)
@@ -107,7 +111,8 @@ def mock_runs(runs: Sequence[History], never_ms: int) -> dict[str, MockRun]:
 
 
 def _mock_run(outcomes: dict[tuple[str, str], list[Any]]) -> MockRun:
-    # Each key is (verb, message name). A cancellation and a wait for the result have no name.
+    # Each key is (verb, message name). A cancellation and a wait for the result have no name. `InTurn` gives its
+    # outcomes to successive asks.
     mocks = {key: InTurn(*each) if len(each) > 1 else each[0] for key, each in outcomes.items()}
     return MockRun(
         {name: mock for (_, name), mock in mocks.items() if name},

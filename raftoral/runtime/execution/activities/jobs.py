@@ -5,8 +5,14 @@ Yet the activity must see the same arguments, idempotency key and last heartbeat
 executes the workflow. So the owner sends a `JobRequest` (`JobRequest.of`), and the receiver rebuilds the activity's
 context from it (`JobRequest.context`).
 
+A step's default *idempotency key*, by which another service recognizes a repeated request, is ``order-1/0/render``: the
+run's id, its ``key_generation``, and the step's ``path``.
+
 Nothing is pickled. The arguments travel in their stored form (`pack_arguments`), and the receiver converts them to the
 types in its own function's annotations (`read_arguments`).
+
+During an upgrade, a worker may still be on release 2.0. `JobRequest.for_release_2_0` gives it a request that it can
+read.
 """
 
 from __future__ import annotations
@@ -81,6 +87,8 @@ class JobRequest(NamedTuple):
     run_generation: int = 0
     """The number of the current history as the activity's context shows it, whereas ``generation`` is for logs and
     interceptors. A node of release 2.0 does not send this field, so it is 0 then."""
+    # Set if the cluster was restored from a backup of release 2.0, which did not escape idempotency keys. A part whose
+    # key is different with escaping may have been done under the old key, and is refused.
     doubts_escaped_keys: bool = False
     """See `ActivityContext`."""
 
@@ -124,9 +132,8 @@ class JobRequest(NamedTuple):
         """Return the fields to send to a worker of release 2.0, which knows no newer rules and no check of rows."""
         key, info = self.key, self.info
         default_key = f"{self.run_id}/{self.key_generation}/{self.path}"
-        # A step without a key of its own gets the default key. Newer rules shorten and escape that (`fit_key`), and a
-        # worker of 2.0 would not. An attempt must have the same key on any worker, so send the finished key as the
-        # step's own.
+        # This release turns the default key `bücher-1/0/pay` into `b%C3%BCcher-1/0/pay` (`fit_key`), and a worker of
+        # 2.0 would not. An attempt must have the same key on any worker, so send the finished key as the step's own.
         if not key and rules_of(self.rules).fits_keys and fit_key(default_key) != default_key:
             key = fit_key(default_key)
         # In an ordinary attempt, `info.failure` is reused to list the rows of the run's earlier steps, and the worker
@@ -135,7 +142,7 @@ class JobRequest(NamedTuple):
         if info is not None and info.failure and not info.probe:
             info = info._replace(failure=pack(None))
         request = self._replace(rules=min(self.rules, RELEASE_2_0.number), key=key, info=info)
-        # It refuses a request with more fields than it knows.
+        # That worker refuses a request with more fields than it knows, so cut off the newer ones.
         return request[: self._fields.index("doubts_escaped_keys")]
 
     def labels(self) -> Attempting:
