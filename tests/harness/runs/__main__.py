@@ -19,7 +19,7 @@ from functools import partial
 from tests.harness.runs.checks import all_laws
 from tests.harness.runs.checks.resources import LEFT_BOOKED
 from tests.harness.runs.fuzzing import Totals, again, fuzz
-from tests.harness.runs.generator import WITH_BUGS, generate
+from tests.harness.runs.generator import DECLARED, generate
 from tests.harness.runs.hunting import hunt_all
 from tests.harness.runs.places import PLACES
 from tests.harness.runs.shrinking import shrink
@@ -128,7 +128,7 @@ def main(arguments):
         return int(bool(laws))
     if given.mutants is not None:
         return int(not hunt_all(given.mutants, given.first or 0, say))
-    first = WITH_BUGS + time.time_ns() % 900_000_000 if given.first is None else given.first
+    first = DECLARED + time.time_ns() % 900_000_000 if given.first is None else given.first
     say(f"seeds from {first} on")
     counts = {place: count or given.stories for place, count in given.places.items()}
     seconds = given.minutes * 60 / max([*counts.values()].count(None), 1)
