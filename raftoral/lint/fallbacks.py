@@ -134,10 +134,12 @@ def _may_raise(code: _Code, node: ast.AST, assigned: set[str]) -> bool:
             # `total += result`, but not `count += 1`.
             return not isinstance(value, ast.Constant)
         case ast.Attribute(owner):
+            # `(yield from pay(card)).id`, or `receipt.id` if the block assigns `receipt`.
             return isinstance(owner, ast.Yield | ast.YieldFrom) or (
                 getattr(owner, "id", "") in assigned
             )
         case ast.For(iter=items) | ast.comprehension(iter=items):
+            # `for line in receipt`, which fails if the result is None.
             return getattr(items, "id", "") in assigned
         case ast.Call(callee):
             parent = code.parents[node]
@@ -202,6 +204,8 @@ def _caller_reaches_work(helper: _Code, seen: _Seen) -> bool:
             code = _Code(helper.names.project, function)
             for node in own_nodes(function.node):
                 match node:
+                    # A call of the helper that a step can follow. Nothing in this function follows `return (yield from
+                    # helper())`.
                     case ast.YieldFrom(ast.Call(callee)) if (
                         code.names.target(callee) is helper.function
                         and not isinstance(code.parents[node], ast.Return)

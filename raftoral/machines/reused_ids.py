@@ -105,11 +105,15 @@ def _drop(txn: Transaction, run_ids: Collection[RunId]) -> None:
 
 
 def _is_outdated(message: send_queue.Message, run_ids: Collection[RunId]) -> bool:
-    """Return whether an unsent message starts a child of one of these runs, or stops them or a descendant."""
+    """Return whether an unsent message starts a child of one of these runs, or stops them or a descendant.
+
+    The later run and its children have the same ids, so such a message would act on them.
+    """
     # A `Begin` starts a run. Any other message carries a command for the run ``message.to``.
     if isinstance(message, send_queue.Begin):
         parent = parent_of(message.parent)
-        # A parent without a step's path is a schedule, whose name may equal a run's id.
+        # A schedule also starts runs, and its name may equal a run's id. Only a parent that is a run has a `path`, the
+        # name of the step that starts the child.
         return parent is not None and bool(parent.path) and parent.id in run_ids
     # The id of a descendant starts with that of its top-level run, and a slash.
     if message.to not in run_ids and message.to.partition("/")[0] not in run_ids:

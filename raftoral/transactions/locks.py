@@ -7,6 +7,9 @@ insert of node 2 would wait for that transaction, without knowing whose it is.
 So an attempt first takes a named lock: an advisory lock in PostgreSQL, and ``GET_LOCK`` in MySQL. A wait for it raises
 `Busy` after a second. The database can then name the session that has it (`holder`), and end that (`end_holder`).
 SQLite has a single writer and no sessions, and other databases get no lock.
+
+PostgreSQL limits such a wait only by the setting ``lock_timeout``, which applies to every lock of the transaction. So
+`POSTGRESQL_TAKE` shortens it, and the insert of the row restores it with `POSTGRESQL_UNBOUND`.
 """
 
 from __future__ import annotations
@@ -147,6 +150,8 @@ def end_holder(database: Database, seen: Lock) -> bool:
         sql = (
             f"SELECT pg_terminate_backend(pid) {_POSTGRESQL_HOLDERS} AND virtualtransaction = :seen"
         )
+        # If the application has used SET ROLE, that role may lack the right to end the session. Then switch to the user
+        # who logged in for that statement, and back afterwards.
         ((role,),) = database.execute("SELECT current_setting('role')").rows
         has_switched = (
             role != "none" and database.execute(_POSTGRESQL_AS_LOGIN, session=seen.session).rows

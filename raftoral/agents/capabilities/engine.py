@@ -128,13 +128,14 @@ class StoredCapabilities(BaseDurabilityCapability[Any]):
         if not is_in_attempt():
             return None
         context = current()
-        # `context.memory` lives as long as the attempt. Its `shared` calls the function once, and then returns the same
-        # counter. So each attempt numbers the agent's runs from 1.
+        # `memory.shared` returns the same counter throughout one attempt, so each attempt numbers the agent's runs from
+        # 1.
         numbers = context.memory.shared(_run_numbers)
         name_of_agent = self.agent and self.agent.name
         key = context.part, name_of_agent
         numbers[key] += 1
-        # A workflow's run id can be used again, and `generation` tells those uses apart. `path` names the step.
+        # The first three values identify the activity's step: the id of the workflow's run, a number that tells apart
+        # the uses of that id, and the step's name.
         name = digest(context.run_id, context.generation, context.path, key, numbers[key])
         return conversation_id_from_run_id(name)  # It makes a UUID, as other run ids are.
 
@@ -147,7 +148,8 @@ class StoredCapabilities(BaseDurabilityCapability[Any]):
 
         The copy registers the run's model, since operations find a model by its id.
         """
-        # There is no agent to bind to, no model to register, or no attempt in which to store anything.
+        # An engine is *bound* to an agent by `for_agent`, and then has it as `self.agent`. A copy is of no use without
+        # an agent to bind to, a model to register, or an attempt in which to store anything.
         if ctx.agent is None or not isinstance(ctx.model, Model) or not is_in_attempt():
             return self
         # No copy is needed if the engine is bound to the agent, and can find the run's model: that is the agent's own
@@ -155,6 +157,7 @@ class StoredCapabilities(BaseDurabilityCapability[Any]):
         if self.agent is not None and (ctx.model is ctx.agent.model or ctx.model_id):
             return self
         bound = StoredCapabilities(name=self.name, models={"run": ctx.model}).for_agent(ctx.agent)
+        # `for_agent` may return the engine combined with other capabilities, so pick it out.
         return next(each for each in outermost_first(bound) if isinstance(each, StoredCapabilities))
 
     @property

@@ -53,7 +53,8 @@ Changes: TypeAlias = "Mapping[str, Mapping[str, str]]"
 
 _CONTAINERS: Final = (dict, list, set, deque)
 _SCALARS: Final = (type(None), str, Number, Enum, date)
-_DECLARATION: Final[Any] = getattr(capabilities, "CapabilityState", ())  # Not in Pydantic AI 2.82.
+# Pydantic AI 2.82 lacks this class. Nothing is an instance of the empty tuple, so no attribute is a state there.
+_DECLARATION: Final[Any] = getattr(capabilities, "CapabilityState", ())
 _INSIDE_CALLS: Final = (
     *("get_toolset", "get_wrapper_toolset"),
     *("before_tool_execute", "wrap_tool_execute", "after_tool_execute", "on_tool_execute_error"),
@@ -195,8 +196,10 @@ def _assign(value: Any, name: str, new: Any) -> None:
         _refill(value, new)
         return
     old = _fields(value).get(name)
+    # A `defaultdict` is stored as a plain dict. So put the stored entries into a copy of the old container, which keeps
+    # its class, and its `default_factory` or `maxlen`.
     if isinstance(old, _CONTAINERS) and isinstance(old, type(new)):
-        new = _refill(copy(old), new)  # It keeps its `default_factory` or `maxlen`.
+        new = _refill(copy(old), new)
     # This sets the field without validators, even if the object is frozen.
     Member(name, old, value, name).assign(new)
 

@@ -104,6 +104,7 @@ def _looks_like_a_step(node: ast.AST) -> bool:
     """Return whether a node is typical of a flow: ``yield from x.set(...)``, or a use of a `yield from`'s result."""
     match node:
         case ast.YieldFrom(ast.Call(ast.Attribute(_, name))):
+            # These methods of Raftoral's objects return effects, as in `total.set(3)` or `request.respond()`.
             return name in ("set", "update", "wait", "respond", "refuse", "signal", "cancel")
         case ast.Assign(value=ast.YieldFrom()) | ast.Return(ast.YieldFrom()):
             return True

@@ -117,6 +117,9 @@ def input_digest(data: bytes) -> str:
 
     The order of a map is left out. It may differ at each start of the same code, which must not end an operator's edit.
     """
+    # The group compares two inputs in their *normalized* form, which lacks classes and time zones. So it would miss a
+    # change from 09:00 UTC to the same instant in Paris. This digest of the exact input shows such a change. It is
+    # empty if normalizing drops nothing.
     exact, normalized = (
         exact_digest(unpack(each), ordered=False) for each in (data, normalize_packed(data))
     )
@@ -185,12 +188,16 @@ class Schedule(DeclaredSchedule):
             "cancel_after": cancel_after,
         }
         try:
-            # Check the arguments as those of a put. Some ids and names are reserved for the built-in runs of topics.
+            # Check the arguments as those of a put, and refuse the ids and names that Raftoral uses for runs of its
+            # own.
             op = PutSchedule.of(id, workflow, when, options)
             check_id(op.id)
             topic_ids.check_not_reserved(op.id, op.workflow)
             self.spec = spec = spec_of(op)
+            # Refuse times that differ from what they appear to say, such as an interval whose unit may mean minutes or
+            # months.
             Calendar(spec.when, spec.zone).check_new()
+            # An `end_at` of 0 means no end.
             if 0 < spec.end_at < spec.start_at:
                 raise InvalidInput("its `start` is after its `end`, so it would never fire")
         except UsageError as error:
@@ -223,8 +230,8 @@ class Schedule(DeclaredSchedule):
             if self.spec.parameters:
                 given = bind_to_function(given, self.spec.parameters, workflow)
             stored = caller_input(workflow, given)
-            # Validate it as a start under this release's (`CURRENT`) rules would. Also refuse any field that the
-            # workflow's types do not have.
+            # `stored` is the input as a run would store it. Validate it as this release (`CURRENT`) does for a start,
+            # and also refuse any field that the workflow's types do not have.
             screen_input(workflow, given, stored, CURRENT, Screening(rejects_unknown=True))
         except InvalidInput as error:
             raise InvalidInput(f"schedule {self.id}: {error}") from None

@@ -13,8 +13,10 @@ The other methods let a relay report its progress, so that no timer fires ahead 
 (`record_pass`, `report_watermark`); keep it away from another cluster's outbox (`claim_outbox`); and encrypt or decrypt
 payloads for it (`seal`, `open`).
 
-A run's *lineage* distinguishes it from other runs that had or will have its id. Each Raft group has its own clock. A
-*founding* group is one that the cluster was formed with; others were added later.
+A run's *lineage* distinguishes it from other runs that had or will have its id.
+
+Each Raft group has its own clock, so a receipt also says whose clock it has read. That is the run's *founding* group,
+which had the run's id when the cluster was formed, or else a group that was added later.
 """
 
 from __future__ import annotations
@@ -110,9 +112,9 @@ class Receipts:
     async def receipt(self, run_id: str) -> Receipt:
         """Return a receipt whose time is no earlier than that of any acknowledged request to the run."""
         group = await self._routing.find_group(run_id)
-        # Read the receipt here, or else on a member of the group. `locator.run` passes on the group that was just
-        # found, so that `_serve_receipt` does not look it up again. `rerouted` repeats this method if the local replica
-        # is closed meanwhile.
+        # Read the receipt here if this node has a replica of the group, or else on a node that has one. `locator.run`
+        # spares `_serve_receipt` a second search for the group. If the local replica is closed meanwhile, `@rerouted`
+        # repeats this method.
         response: Any = await (
             self._routing.locator.run(lambda: self._serve_receipt(run_id), {run_id: group})
             if self._routing.is_here(group)
@@ -124,11 +126,14 @@ class Receipts:
 
     async def resent_id(self, signal_id: str, sent_at: int) -> str:
         """Return the id with which to deliver a signal again that was first sent at ``sent_at``."""
+        # The new id contains that time, so the run reads the signal after the timers that were due before then, and
+        # before the others.
         return resent_id(signal_id, sent_at)
 
     async def dated_id(self, signal_id: str, written_at: int) -> str:
         """Return a signal's id with the time of its row, so that it keeps its place among its run's messages."""
-        # During an upgrade, some nodes do not know this form of id.
+        # During an upgrade, some nodes do not know this form of id. It belongs to the feature named "ordered_inlets",
+        # which the cluster supports once all nodes have it.
         is_known = self._routing.supports("ordered_inlets")
         return topic_ids.with_time(signal_id, written_at) if is_known else signal_id
 
@@ -137,7 +142,8 @@ class Receipts:
         routing = self._routing
         # `founding` is the number of founding groups, which come first in `groups`.
         groups, founding = routing.groups(), management.group_counts(routing.topology)[0]
-        # For each group, the clusters from which it was restored, with the time of each backup.
+        # For each group, the clusters from which it was restored, with the time of each backup. After two restores,
+        # that may be `{first_cluster: 09:00, second_cluster: 14:00}`.
         sources = [await self._sources(group) for group in groups[:founding]]
         if not (times := [at for each in sources for at in each.values()]):
             return None
@@ -145,8 +151,9 @@ class Receipts:
         started = routing.started_groups()
         for group in groups[founding:]:
             sources.append(await self._sources(group) if group in started else {})
-        # Find the time of the oldest backup. `times` has log timestamps, which never go back, so they are too late if
-        # an operator has set a group's clock back. A lost period's `since` has that correction, so include those too.
+        # Find the time of the oldest backup. Suppose that a clock was set back from 10:00 to 09:00 just before it. The
+        # time in a group's log never goes back, so `times` has 10:00. The lost period's `since` has the corrected
+        # 09:00, so include those too. A time of 0 means that there is none.
         times += [(await self._lost_periods.read(group)).since for group in groups[:founding]]
         return Restores(sources, founding, min(filter(None, times), default=0))
 
@@ -155,6 +162,7 @@ class Receipts:
         return (await self._lost_periods.read(self._routing.groups()[0])).until
 
     async def _sources(self, group: GroupId) -> dict[str, int]:
+        """Return the ids of the clusters from which a group was restored, each with the time of its backup."""
         response: Any = await self._restores_method.on_any_member(group, group)
         return dict(response)
 
@@ -272,6 +280,7 @@ class Receipts:
         return [*response, added_group[0] if added_group else 0, run.version]
 
     async def _serve_restores(self, group: int) -> Value:
+        """Respond to `_sources` with pairs of a cluster's id and the time of its backup."""
         sources = restored_runs.sources(await self._latest_state(GroupId(group)))
         return [[cluster, at] for cluster, at in sources.items()]
 

@@ -8,6 +8,9 @@ whose activity is *uninterruptible*, would have failed.
 So the exit first calls `ExitGate.finish`, which waits for the running attempts of such activities. If no other thread
 needs the node, so that it will stop next, `finish` also *closes the gate*: new attempts are not started, but wait here
 until the node's stop returns them to their runs.
+
+A stop gives running attempts a *grace period* in which to finish. Suppose that it is 10 seconds, and that an attempt
+has already run for 8 since the gate closed. The stop then gives it only 2 more (`ExitGate.watch_grace`).
 """
 
 from __future__ import annotations
@@ -71,8 +74,8 @@ class ExitGate(Runner):
             return [each for each in attempts if not each.over]
 
         with logging_awaited(running):
-            # Wait until none is running, but for at most one grace period. The command line would end the process just
-            # after that period. The second argument prevents that while an attempt runs, as a longer wait may follow.
+            # Wait until none is running, but for at most one grace period. The second argument lists the attempts for
+            # which the longer wait below may follow.
             await wait.for_grace(lambda: not running(), running)
             # Then keep waiting, by default without a limit. That is safe only if the node's stop comes next: no thread
             # of the application is left (`close`), and no `atexit` hook runs before ours (`uses_grace`). Otherwise an
@@ -92,15 +95,15 @@ class ExitGate(Runner):
 
         def is_over() -> bool:
             now = self._sink.loop.time()
-            # No time at the gate counts, so there is nothing to deduct from the stop's period.
+            # The time at the gate does not count. So the stop keeps its whole period.
             if closed_at is None or not self._uses_grace:
                 return False
             if now - stop_at < GRACE_MIN_S:
                 return False
-            # Each attempt gets a whole period, counted from the closing or from the start of its code (`begun_at`),
-            # whichever is later. One that has not begun counts from now, unless it waits at the gate and so will not
-            # begin. If no attempt is left, there is nothing to cut short.
+            # Each attempt gets a whole period from the start of its code (`begun_at`), or from now if that is still to
+            # come. Those that wait at the gate will not start, and need none.
             starts = [each.begun_at or now for each in in_flight() if each not in self._waiting]
+            # No period starts before the closing. If no attempt is left, there is nothing to cut short.
             return bool(starts) and now - max(closed_at, *starts) >= grace_s
 
         return is_over
