@@ -46,6 +46,7 @@ def _check_narrow(grant: str) -> None:
     name, colon, target = grant.partition(":")
     if name in BY_NAME and not colon:
         return
+    # An operation that declares a target. `arguments.name` checks that the given one is a valid name.
     if name in BY_NAME and BY_NAME[name].spec.target:
         try:
             arguments.name(target)
@@ -80,6 +81,8 @@ def missing_scopes(need: Need, grants: Collection[str]) -> list[str]:
 def smallest_grants(need: Need, grants: Collection[str]) -> list[str]:
     """Return the narrowest grants that, added to ``grants``, would allow a request."""
     missing = missing_scopes(need, grants)
+    # For a request that publishes to `payments`, a missing `act` becomes `publish_event:payments`. A scope stays if no
+    # narrower grant can replace it: it is `values`, or the request names no operation.
     return [each if each == "values" or not need.name else need.grant for each in missing]
 
 

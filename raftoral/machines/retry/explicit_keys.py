@@ -10,8 +10,13 @@ the step (`raftoral.machines.retry.reuse`), and in a shared record under the key
 activity, since one order id may serve as the key for several services.
 
 A step's record (`ReusableStep`) is what a retry keeps of a step that it drops from the history. A step's work *stands*
-if it may have taken effect, and no compensation has undone it. A key under which work stands must not be renewed for
-other steps: the provider would take them for new requests, and charge twice.
+if it may have taken effect, and no compensation (such as a refund) has undone it. A key under which work stands must
+not be renewed for other steps: the provider would take them for new requests, and charge twice. So if the first retry
+renews the key of step A, and step B has sent that key too:
+
+    B's work          A's record   shared record   any other step then sends
+    had no effect     renewal 1    renewal 1       order-7/retry-1
+    stands            renewal 1    none            order-7
 
 A *stored* key is the activity's name and the key, packed as the step's event has them (`ActivityEnded.attempted_key`).
 A new run that forks or replaces this one must renew some keys too, and `spent` says which.
@@ -62,9 +67,9 @@ def to_send(reader: Reader, run: Run, path: str, key: str, stored: bytes) -> str
 def _renewal(reader: Reader, run: Run, path: str, stored: bytes) -> int:
     """Return the renewal with which the step at ``path`` sends a key, or 0."""
     own = reuse.find(reader, run.id, path)
-    # `answer` is the step's earlier end, which the retry reuses. `outcome` is set if the step is attempted again
-    # although it may have taken effect. In both cases the provider may know the step by the key that it has sent. So
-    # the step keeps that key, whatever was renewed for another step.
+    # Suppose that this step timed out with `order-7`, and that a retry has renewed that key for another step. The
+    # provider may have charged under the old key, so this step must send that again. Its record then has an `outcome`.
+    # The same holds for a step that has an `answer`, an earlier end which the retry reuses.
     if own and (own.answer or own.outcome):
         return own.renewal
     shared = reuse.find(reader, run.id, identity(stored))
@@ -73,10 +78,10 @@ def _renewal(reader: Reader, run: Run, path: str, stored: bytes) -> int:
 
 
 def _keyed_ends(events: Sequence[Event]) -> list[ActivityEnded]:
-    """Return the ends of the steps with an explicit key, except a saga's checks of an unknown outcome."""
+    """Return the ends of the steps with an explicit key, except the checks of an unknown outcome."""
     ends = (each for each in events if isinstance(each, ActivityEnded) and each.attempted_key)
-    # Before a saga compensates a step that timed out, it repeats the step to learn whether it took effect. That
-    # repetition has a path like `undo/charge#outcome`.
+    # A step that timed out is repeated before it is compensated, to learn whether it took effect. That check has a path
+    # like `undo/charge#outcome`.
     return [end for end in ends if not end.path.endswith(OUTCOME)]
 
 
@@ -109,7 +114,6 @@ def record(
     renewed, in_use = set[str](), set[str]()
     for end in ends:
         key = identity(end.attempted_key)
-        # The step's record, if it has one.
         step = reuse.find(context.txn, run.id, end.path)
         is_undone = _request_of(end) in undone_requests
         is_compensation = end.path.startswith(UNDO)
@@ -143,7 +147,7 @@ def spent(events: Sequence[Event], undone_by_hand: Collection[str]) -> set[str]:
     """
     outcomes, ends = step_outcomes(events), _keyed_ends(events)
     undone = {*compensated_steps(events), *undone_by_hand}
-    # Without the prefix `UNDO`, a compensation's path is that of its step. So this has the requests of both.
+    # The compensation of `charge` has the path `undo/charge`. So if `charge` is undone, this has the requests of both.
     undone_requests = {_request_of(end) for end in ends if end.path.removeprefix(UNDO) in undone}
     # The steps whose work may still stand. Their keys are not spent.
     lasting = (

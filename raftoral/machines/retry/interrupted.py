@@ -13,8 +13,8 @@ So the retry goes back to the *stop*, the event with which the engine stopped th
 There are three such stops: the history is full, the run has reached its time limit, or it is a child that its parent
 has closed.
 
-An interrupted step is *in doubt* if it may have done its work. `need_verdicts` finds those that must not be repeated
-either. After a time limit, the caller does not go back to the stop until an operator has declared them not done.
+An interrupted payment may have gone through: it is *in doubt*. If it is not safe to repeat either, only an operator can
+say what became of it. `need_verdicts` finds such steps.
 
 Only a replay knows which steps were in flight; it reports them as `Evidence`. `raftoral.machines.retry.plans` calls
 `reopen` on the `Cut`, which lists the events that the retry keeps and drops.
@@ -94,9 +94,9 @@ def reopen(events: Sequence[h.Event], cut: Cut, evidence: Evidence) -> tuple[Cut
     )
     # A child whose request is kept is no reason to refuse, since its own retry checks what it has done.
     children = {path_of(events[at]) for at in kept if isinstance(events[at], h.ChildRequested)}
-    # `handled` and `pinned` name failed steps that are not attempted again: the first because the code has handled the
-    # failure, the second because an earlier retry has fixed their outcome. The failure of an interrupted step is only
-    # the interruption, and must not stand.
+    # A retry normally lets a step fail again without an attempt if the code has caught its failure (`handled`), or if
+    # an earlier retry has decided so (`pinned`). But an interrupted step has only failed because of the stop, so take
+    # it out of both.
     cut = cut._replace(
         kept=sorted(kept),
         dropped=[at for at in cut.dropped if at not in kept],

@@ -14,8 +14,12 @@ path, and the node that executes the run looks it up when the code gets there:
 Under the old key, the provider would reject another call or return the earlier result, even a refunded one.
 
 A generated key contains a *generation*, the number of one history of the run. Each retry starts a generation, so "a new
-key" means the number of that one. `Run.key_generation` is the number to use by default, which a retry does not change.
-So if it equals `Run.generation`, the run was not retried and has no records, and the functions here return early.
+key" means the number of that one. If the charge failed in generation 0, its record is::
+
+    ReusableStep(call=<charge(100)>, keys=0, other=1)    # The same call gets the key of 0, and any other that of 1.
+
+`Run.key_generation` is the number to use by default, which a retry does not change. So if it equals `Run.generation`,
+the run was not retried and has no records, and the functions here return early.
 
 Invariants:
 
@@ -143,7 +147,7 @@ def renew_compensation(context: CommandContext, run: Run, path: str) -> bool:
     # A pinned compensation has a recorded end too, although that may be a failure.
     if has_succeeded or has_pin(txn, run, undo):
         txn.delete(keyspace.pinned_step_key(run.id, undo))
-        # The retry has already begun its generation here, so nothing is added to that number.
+        # No call matches an empty `call`, so `keys` is unused. The compensation gets the key of the current generation.
         new_key = ReusableStep(call=b"", keys=0, other=run.generation, renewal=run.generation)
         put(context, run, undo, new_key)
     return has_succeeded
@@ -157,6 +161,7 @@ def call_of(reader: Reader, run: Run, path: str) -> bytes:
 
 def was_dropped(reader: Reader, run: Run, path: str) -> bool:
     """Return whether a retry may have dropped a step. A dropped compensation may have no record, so each counts."""
+    # A retry stores no record for a failed compensation, unless it keeps that failure or repeats the step.
     return path.startswith(UNDO) or find(reader, run.id, path) is not None
 
 
@@ -206,8 +211,8 @@ def other_call_in_doubt(reader: Reader, run: Run, path: str, call: bytes) -> Reu
     if record is None or record.is_same_work(call, is_marked=False):
         return None
     end = decode(record.answer) if record.answer else None
-    # If the code has handled that call's failure, the record has the failure's event in `answer`, and no `outcome`.
-    # Return it with the outcome from that event instead.
+    # Suppose that `charge(100)` timed out, the code caught that error, and it now calls `charge(90)`. The record has
+    # the timeout as its `answer`, and no `outcome`. The first charge is in doubt too, so take the outcome from there.
     if isinstance(end, ActivityEnded) and not end.ok and recorded_outcome(end).may_have_effect:
         return record._replace(answer=b"", outcome=recorded_outcome(end).value)
     return record if record.outcome else None

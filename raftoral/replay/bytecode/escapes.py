@@ -86,6 +86,7 @@ def _escapes(error: Exception, callers: list[Any], handling: Any, helpers: list[
     """
     if isinstance(error, StopIteration):
         return False  # It becomes a `RuntimeError` on its way.
+    # A `finally` may end the exception through a helper that yields `ContinueAsNew`.
     if any(_may_restart(each.gi_code.co_names, each.gi_frame) for each in helpers):
         return False
     for each in (handling, *reversed(callers)):
@@ -117,6 +118,7 @@ def _may_restart(used: Collection[str], frame: FrameType) -> bool:
             function = stored_attribute(value, "__func__") if is_method else value
             if type(function) is FunctionType and function not in seen and not _is_ours(function):
                 seen.add(function)
+                # A decorator's wrapper does not name the function that it wraps, so add that one as a value.
                 todo.append((function.__code__.co_names, function.__globals__, [unwrap(function)]))
     return False
 
@@ -199,6 +201,8 @@ class _Routes(Handlers):
 
         It evaluates the expression of each clause on a stack of its own, where None stands for an unknown value.
         """
+        # `except errors.Declined:` compiles to LOAD_GLOBAL, LOAD_ATTR, CHECK_EXC_MATCH and POP_JUMP_IF_FALSE, which
+        # leads to the next clause. RERAISE follows the last clause, and is reached only if none has matched.
         stack: list[Any] = []
         while True:
             instruction, n = self._instructions[n], n + 1

@@ -8,9 +8,15 @@ wrong, and the child's own code must compute the new one:
     child     UpdateAnswered    its handler has run; `MailIndex` notes that under the message's id
     parent    AskEnded          `decide` has found that response
 
-The outcomes are those of a node (`raftoral.owner.asks`, `raftoral.machines.ask_delivery`). All state follows from the
-histories, so a fork can start between a message and its response. `asks` handles a target outside the fork. A
-*generation* is one history of a run id; continue-as-new starts the next.
+An ask's *verb* is "signal", "update", "cancel" or "result", which waits for the target's end. The first two carry a
+message, and only their requests have a ``name``.
+
+The sender's code may cancel an ask before its reply. The ask then ends as *stopped*, unless the reply is needed to know
+whether there is work to undo. If that reply is slow, the ask is *detached*: the code goes on, and the ask ends later.
+
+The outcomes are those of a real cluster. All state follows from the histories, so a fork can start between a message
+and its response. A *generation* is one history of a run id; continue-as-new starts the next. A `ForkRun` is one
+generation in the fork, and its ``mail`` is its `MailIndex`.
 """
 
 from __future__ import annotations
@@ -48,8 +54,8 @@ def decide(sender: ForkRun, wait: AskWait, target: ForkRun) -> Deliver | Later:
     request = sender.mail.requests.get(wait.path)
     if request is None:
         return Deliver(_first_event(sender, wait, target.newest))
-    # A cancelled branch may have gone on without waiting for the reply, and the ask is then *detached*. If its reply is
-    # a failure, `partial` records that the ask counts as stopped by that cancellation.
+    # `partial` marks an ask as stopped. A detached ask was cancelled, so it counts as stopped if its reply is a
+    # failure.
     if (reply := _reply(wait, request, target)) is not None:
         return Deliver(reply._replace(partial=wait.is_detached and not reply.ok))
     if not wait.cancelling:
@@ -80,11 +86,11 @@ def _decide_cancelled(
 
 def _first_event(sender: ForkRun, wait: AskWait, target: ForkRun) -> h.RunAsked | h.AskEnded:
     """Return the request of an ask, or its end if it cannot be sent."""
-    # `verb` is "signal", "update", "cancel" or "result". Only the first two carry a message, and so have a `name`.
     request, verb = h.decode(wait.request), wait.effect.verb
     assert isinstance(request, h.RunAsked)
     if wait.cancelling:
         return _stopped(wait, may_have_effect=False)
+    # A run that waited for itself could wait forever.
     if target is sender and verb in ("update", "result"):
         text = f"run {sender.id} cannot wait for its own {verb}; name another run"
         return end_of(wait, WorkflowFailed("SelfWait", text))
@@ -132,6 +138,7 @@ def _reply(wait: AskWait, request: h.RunAsked, target: ForkRun) -> h.AskEnded | 
 
 def _from_target(wait: AskWait, ok: bool, value: Value) -> h.AskEnded:
     """Return the end of an ask with the target's own result or failure."""
+    # The outcome of a failure says whether there may be work to undo. The target's own failure counts as none.
     outcome = "" if ok else AttemptOutcome.NO_EFFECT.value
     return h.AskEnded(
         wait.path, wait.call, ok, value, attempts=0, cleanup=wait.cleanup, outcome=outcome
@@ -174,7 +181,7 @@ def post(sender: ForkRun, request: h.RunAsked, target: ForkRun, sequence: int) -
         # `sequence` numbers the events of all runs, so the mailbox stays in the order of sending.
         insort_left(run.messages, message, key=lambda each: each.sequence)
     elif request.verb == "cancel" and not (run.has_ended or run.mail.is_cancelled):
-        # A *derived* event is one that another run of the fork has caused. The request's value is the reason, if any.
+        # `add_derived` adds an event that another run has caused. The request's value is the reason, if any.
         run.add_derived(h.CancelRequested(str(request.value) or f"run {sender.id} cancelled it"))
 
 

@@ -9,10 +9,16 @@ has a `Vault` between the two, which keeps the plaintext in memory only:
 
 A *settlement* (`Settle`) is the command that appends events to a run's history. It names the history that it extends by
 a hash, its ``chain``. Suppose that the run builds a second settlement before the first has committed. It hashes the
-first one's plaintext, but the group will hash the ciphertext. So the vault translates that hash too.
+first one's plaintext, but the group will hash the ciphertext. So the vault translates that hash too:
 
-A step's *call* is its activity with its arguments, in packed form. When a failed run is retried, calls are compared to
-find the steps that need not run again. `Vault.call` and `Vault.plain_call` translate them for that comparison.
+    settlement   the run's chain       the chain that is proposed
+    first        h                     h
+    second       hash(h, plaintext)    hash(h, ciphertext)
+
+A step's *call* is its activity with its arguments, in packed form. When a failed run is retried, its group compares
+calls to find the steps that need not run again. It cannot decrypt, so it compares digests (`Vault.call`). But suppose
+that the run was unencrypted until that retry. Its earlier calls are stored in plaintext, which no digest would equal.
+So those *readable* calls stay in plaintext when the run makes them again.
 
 To *seal* is to encrypt, to *open* is to decrypt, and a `Sealer` does both with the cluster's codec.
 """
@@ -74,8 +80,7 @@ class Vault:
         """The codec's last error message; empty once it works again."""
         self.sealer = sealer
         self.readable: ReadableCalls | None = None
-        """A run can start unencrypted, and become encrypted when it is retried. These are the calls from before that,
-        which stay in plaintext."""
+        """The readable calls, if the run was unencrypted before a retry."""
         self._run = run
         self._on_decrypted = on_decrypted
         self._plain: dict[bytes | Sealed, Any] = {}
@@ -228,7 +233,7 @@ class Vault:
 
     def plain_call(self, stored: bytes) -> bytes:
         """Return the plaintext of the call that a step made before the run was retried; empty if it is not known."""
-        # A call from before the run became encrypted is plaintext already.
+        # A readable call is plaintext already.
         if self.readable and self.readable.has(stored) and not may_be_sealed(stored):
             return stored
         # Any other is a packed `Sealed`. Look up its decrypted value, and pack that.
@@ -276,8 +281,8 @@ class Vault:
             self._proposed.clear()
         self._proposed.update(zip(events, settle.events, strict=True))
         self.problem = ""
-        # Only a `chain` that follows the last settlement needs translating. Then note both hashes as they will be after
-        # this one.
+        # Translate the chain as in the module's table: it is in `_stored_chains` if this settlement builds on the
+        # previous one. Then prepare the next row. Events that are stored beside the history are not hashed.
         chain = self._stored_chains.get(settle.chain, settle.chain)
         next_plain_chain = extend_chain(settle.chain, filter_history_events(settle.events))
         next_stored_chain = extend_chain(chain, filter_history_events(events))
