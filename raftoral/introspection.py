@@ -117,11 +117,12 @@ def _reads_storage(descriptor: object, value: object) -> bool:
     """Return whether a descriptor only reads a field of ``value``, and runs none of the application's code.
 
     That holds for a slot (`MemberDescriptorType`). It is taken to hold for a getter in C (`GetSetDescriptorType`) too,
-    except on a proxy, whose getters may evaluate it. There, only ``__wrapped__`` of wrapt's eager proxy is safe.
+    except on a proxy, whose getters may evaluate it. One of those is known to be safe: the `ObjectProxy` of the library
+    wrapt is *eager*, so its ``__wrapped__`` just returns the object that it was given. `LazyObjectProxy` would make it.
     """
     if type(descriptor) is not GetSetDescriptorType:
         return type(descriptor) is MemberDescriptorType
-    # wrapt's class is also vendored under other module names.
+    # Compare only the names of the classes, since other libraries carry copies of wrapt in modules of their own.
     names = {base.__name__ for base in type(value).__mro__}
     is_eager = "ObjectProxy" in names and "LazyObjectProxy" not in names
     return not is_proxy(value) or (is_eager and descriptor.__name__ == "__wrapped__")
@@ -143,6 +144,8 @@ def is_instance(value: object, kind: type[T]) -> TypeGuard[T]:
     """
     if issubclass(type(value), kind):
         return True
+    # `isinstance` would evaluate a lazy proxy. One that holds an instance among its fields is taken to be evaluated
+    # already. `isinstance` then confirms that it stands for such an instance.
     return is_proxy(value) and _holds(value, kind) and isinstance(value, kind)
 
 

@@ -4,8 +4,10 @@ The workflow `order` calls the helper `price`, which reads the constant `VAT`. I
 may replay differently, although the source of `order` is the same. So a version records a digest for each of the three,
 and a change can be reported by its name.
 
-The pieces are the workflow, the functions that the lint reaches from it, the constants that they read, and the
-classes that they instantiate or access. Activities, other workflows and installed packages are excluded.
+The *lint* has already checked the workflow, and the functions that it calls, for code that would not replay. The pieces
+are those functions, the constants that they read, and the classes that they instantiate or access. Activities, other
+workflows and installed packages are excluded.
+
 Clusters have stored what `pieces_of` returns since release 0.3, so that must not change. `all_pieces_of` adds the code
 that a workflow runs without naming it, such as a method of its input; `Reach` finds that.
 
@@ -68,11 +70,11 @@ def all_pieces_of(read: Sequence[Names]) -> tuple[_Digests, _Digests, _Models, d
     4. The source of each piece but the workflow, by name.
     """
     project, digests = read[0].project, _direct_pieces(read)
-    # `reach` has the further `pieces`, the `lines` of other code, and in `specials` each class that the workflow can
-    # encounter, with the names of its special methods such as `__eq__`.
+    # `Reach` finds the code that the workflow may run without naming it. Its `pieces` join the direct ones.
     reach = Reach(read[0], digests)
     digests |= {piece: _digest_of(project, piece) for piece in reach.pieces if piece not in digests}
-    # Code that is no piece by itself, such as a class attribute, or a statement that fills a dict of handlers.
+    # `reach.lines` has such code that is no piece by itself: a class attribute, say, or a statement that fills a dict
+    # of handlers.
     extra_lines = tuple((name, _digest(line)) for name, line in reach.lines)
     sources: dict[str, str] = {}
     # The first piece is the workflow itself.
@@ -80,8 +82,8 @@ def all_pieces_of(read: Sequence[Names]) -> tuple[_Digests, _Digests, _Models, d
         sources[f"{piece.module.name}.{_name(piece)}"] = _source_of_piece(project, piece)
     for name, line in reach.lines:
         sources[name] = f"{sources.get(name, '')}{line}\n"
-    # The second result. A class that is a piece is left out, since its own digest covers its special methods. The dict
-    # serves as an ordered set.
+    # `reach.specials` maps each class that the workflow can encounter to the names of its special methods. A class that
+    # is a piece is left out, since its own digest covers those. The dict serves as an ordered set.
     specials = {
         (owner.node.name, _digest(" ".join(names))): None
         for owner, names in reach.specials.items()

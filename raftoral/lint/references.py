@@ -102,6 +102,8 @@ def in_code(project: Project, module: Module, node: ast.AST) -> References:
 def in_class(project: Project, module: Module, node: ast.AST) -> References:
     """Return the references of a statement in a class body, where a bare name may refer to another member."""
     found = References()
+    # In ``LIMIT = 2 * BASE``, ``BASE`` may be another member of the class. So count each name in an assigned value as
+    # an attribute that is used.
     if isinstance(value := getattr(node, "value", None), ast.AST):
         found.attributes.update(each.id for each in ast.walk(value) if isinstance(each, ast.Name))
     found.read_code(node, Names.at_top(project, module))
@@ -271,9 +273,12 @@ def _aliased(
     if isinstance(found, Variable):
         yield from ((found.module, each) for each in found.values if each is not None)
         return
-    # What remains is `type X = ...`. `Names` does not know such statements, so it resolves X to None, or to `External`
-    # if X is imported. So find the module and the name of the alias (`place`), and search that module's statements.
-    # There are three cases: a bare `X` of this module, an imported `X`, and `module.X`.
+    # What remains is `type X = ...`, a statement that `Names` does not know. So work out the module and the name of the
+    # alias (`place`), and search that module's statements:
+    #
+    #   X, defined here    `found` is None         this module, and "X"
+    #   X, imported        `found` is `External`   the module that it is imported from, and its name there
+    #   module.X           `found` is None         that module, and "X"
     place = (names.function.module, ast.unparse(node)) if found is None else None
     if isinstance(found, External):
         place = names.project.find(found.dotted, found.module)

@@ -81,7 +81,7 @@ class Operations:
         self._scope = self._outer.inside(start)
         """The scope of the operations outside requests and calls."""
         self._turn_parts = {self._outer.part}
-        """The parts that enclose the whole turn. Code that runs directly in one is in no request and in no call."""
+        """The parts that enclose the whole turn: the one in which the agent was started, and any from `note_turn`."""
         self._pending: list[_Pending] = []
         """The operations on which the agent has not acted yet, the oldest first."""
         self._returned: set[str] = set()
@@ -133,8 +133,9 @@ class Operations:
     def note_tool_call(self) -> None:
         """Record that a call acts on the operations so far, except for those of parallel calls."""
         in_request, this_call = f"{self._scope.part}/", current().part
-        # Suppose that the model calls two tools at once. The first does not act on the operations of the second, so
-        # those stay pending. Their scope is nested in the latest request, and this call is not inside it.
+        # Suppose that a response calls the tools `a` and `b` at once, and this is the call of `a`. An operation with
+        # the scope ``request-2/b`` stays pending, since `a` does not act on it. Those with the scopes ``request-2`` and
+        # ``request-2/a`` are kept.
         self._pending = [
             each
             for each in self._pending
@@ -172,17 +173,21 @@ class Operations:
         if stored is None:
             # "inner" lists the tool calls that the operation makes itself, which store parts of their own.
             stored = {"inner": []}
-            # A node that stops lets a part that is `in_progress` finish. A wait may take days, so it is not marked.
+            # A node that is shutting down waits for the parts that are `in_progress`. A wait for an external event may
+            # take days, so it is not marked as such.
             is_wait = capability is None
             with nullcontext() if is_wait else memory.in_progress(part):
-                # `recall` is called only because it raises if no result could be stored, before the work is wasted.
+                # The value of `recall` is not needed. It raises if no result could be stored, so the body does not run
+                # in vain.
                 memory.recall(part)
                 with inner_calls.collect(part, stored["inner"]):
                     stored["result"] = json.dumps(await body(), separators=(",", ":"))
         else:
-            # The operation is skipped, and so are its tool calls. Count them as made, so that they do not look lost.
+            # An earlier attempt has stored the result, so the operation's own tool calls are skipped too. Mark their
+            # parts as used, or it would look as if this attempt had taken another course.
             inner_calls.count_as_reached(stored["inner"])
-        # `remember` stores a new result under the scope. It marks an earlier one as used by this attempt.
+        # `remember` stores a new result, or marks the stored one as used by this attempt. `entered` makes the scope the
+        # current context, so that the part is nested in it.
         with memory.in_progress(part), entered(scope):
             await remember(name, lambda: stored)
         self._pending.append(_Pending(part, scope.part, capability))

@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from raftoral.replay.history import Event
 
 HELD, IN_DOUBT, CHECKED = "held", "in_doubt", "checked"
-"""The kinds of `Run.first_hold`: the step is open, has ended, or is not listed."""
+"""The kinds of `Run.first_hold`, for a record that is open, ended or checked."""
 
 # The sections of a run's keys. Checked records are stored with the ended ones.
 _OPEN: Final = b"H/"
@@ -131,6 +131,7 @@ def add(txn: Transaction, run: Run, event: AttemptFailed, now: int) -> Run:
 
     If that step is ``undo/charge#outcome``, its record replaces that of `charge`, so that operators see only one.
     """
+    # For any other step, this deletes an ended record at its own path, if there is one.
     txn.delete(_ended_key(run, run.key_generation, _checked_step(event.path)))
     # A failure is [the error's name, its message, its details].
     name, _, details, *_ = event.error

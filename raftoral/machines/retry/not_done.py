@@ -9,8 +9,15 @@ The history cannot record the verdict, since the step has ended, and perhaps the
 own, until the retry starts the run's next history. It does not cover a step that has saved intermediate results with
 `remember`, since those prove that work was done.
 
-`raftoral.machines.runs.verdicts` calls `record`. The other functions serve the retry, whose `Cut` lists the positions
-of the events that it keeps.
+`raftoral.machines.runs.verdicts` calls `record`. The other functions serve the retry, which starts a new history with
+some events of the old one. Its `Cut` lists the positions of those. For the order above, it takes these steps:
+
+    `find`             reads the verdict on `charge`.
+    `without_doubt`    makes the end of `charge` look like a plain failure, so that the retry is not refused.
+    `restart`          removes the attempts of `charge` from the cut, so that the step starts afresh.
+    `for_sagas`        would add a verdict to the new history, if the step were one that undoes another.
+
+`unconfirmed` is for a related case: the operator gave the verdict before the step ended, and it ended in doubt anyway.
 """
 
 from __future__ import annotations

@@ -9,6 +9,8 @@ scan from a reader's offset finds the batch with its next item:
     key 8     items 3 to 7
     `Head`    end=8, batches=2
 
+If the response to a proposal is lost, the node finds out with `has_applied` whether its batch was stored.
+
 A node that is writing a stream may have to drop items. It still counts them, with an `Emit` that has no batch, so the
 offsets of the stored batches can have gaps.
 
@@ -85,7 +87,8 @@ def append(context: CommandContext, command: commands.Emit) -> Result:
     head = head._replace(created=head.created or context.index, end=end)
     # A command without a batch only counts items that were dropped.
     if command.batch:
-        # `check_sealed` refuses a plain batch, unless the run started plain and was encrypted later.
+        # The batch of an encrypted run must be encrypted (*sealed*) too, or this raises. A run that was encrypted only
+        # after its start is exempt, since a plain batch may still have been on its way.
         if run.encrypted:
             check_sealed(run, unpack_value(command.batch))
         key = keyspace.batch_key(run.id, end)

@@ -85,14 +85,14 @@ class StandIns:
 
     def in_order(self, command: DeployAll, definitions: Sequence[Definition]) -> DeployAll:
         """Return a deploy with its ``definitions`` in ascending order, without the stand-ins that cannot be added."""
+        # The catalog takes version numbers only in ascending order, so the stand-ins 1 and 2 must precede version 3.
         # Work with the indexes into ``definitions``, since the command has parallel lists.
         kept = [
             at for at, each in enumerate(definitions) if not is_stand_in(each) or self.can_add(each)
         ]
         kept.sort(key=lambda at: definitions[at].version)
-        # For each definition, `checks` has the summary of its replay check, and `checked_against` the hash of the
-        # deployed code whose runs were replayed. Both lists must be reordered with the definitions. They are empty if
-        # no check was run.
+        # A deploy may first replay existing runs on the new code. For each definition, `checks` then has a summary of
+        # that, and `checked_against` the hash of the code that those runs were on. Both are empty otherwise.
         checks, checked = dict(enumerate(command.checks)), dict(enumerate(command.checked_against))
         return replace(
             command,
@@ -138,7 +138,8 @@ class StandIns:
         """Give a stand-in the code of ``new`` and remove it, since only the removed code may have its number again."""
         topology, name, version = self._routing.topology, new.name, new.version
         state = catalog.state_of(topology, name, version)
-        # The stand-in has been removed with its own hash. Add it again, so that it can get the new one.
+        # Suppose that stand-in 2 was removed to make room for version 1, and now version 2 is released. The number 2
+        # still belongs to the stand-in's hash. So add the stand-in again, and then go on as usual.
         if state.state == catalog.REMOVED and state.meaning_hash != new.meaning_hash:
             empty = Interface().encode()
             # Only its name, number and hash matter, so its other fields are empty.

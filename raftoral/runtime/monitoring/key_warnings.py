@@ -41,9 +41,10 @@ def check_keys(cluster: ClusterSnapshot) -> Iterator[WarningView]:
     reports = {int(node): report for node, report in cluster.key_reports.items()}
     pending_keys = _pending_keys(cluster, reports.values())
     no_codec = all(each.source == encryption_keys.NONE for each in reports.values())
-    # A node with neither keys nor a codec has probably been started without --encryption, which is an error. But it may
-    # be meant only to vote, without being marked storage-only. So it is excused if other nodes have keys or a codec,
-    # and the cluster uses that mark for no node.
+    # Suppose that node 3 reports the source `NONE`. It was probably started without --encryption, which is an error.
+    # But it may be meant only to vote, without being marked storage-only. So it is excused, except in two cases:
+    #   - Every report says `NONE` (`no_codec`), so no other node could execute the encrypted runs.
+    #   - Some node is marked storage-only, so a node without that mark is meant to execute runs.
     all_need_keys = no_codec or any(each.storage_only for each in cluster.nodes)
     for node in cluster.nodes:
         report = reports.get(node.id)

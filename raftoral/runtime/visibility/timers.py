@@ -85,8 +85,9 @@ class Timers:
             state = self._routing.state(group)
             for at, run_id in alarms.by_due(state):
                 run = runs.find(state, run_id)
-                # An alarm may also just make the group check a run, as when the run starts to wait for an operator and
-                # its time limit must be suspended. Its time is then neither of these two, and it is no timer.
+                # `starts_at` is the time of a delayed start, and `cancels_at` the end of the time limit. Each is 0
+                # while it does not apply. An alarm at any other time only makes the group check the run, and is no
+                # timer.
                 if run is not None and at and at in (run.starts_at, run.cancels_at):
                     kind = "start" if run.starts_at else "time limit"
                     yield DueView(at - group_time.offset(state), kind, run_id)
@@ -120,8 +121,8 @@ class Timers:
         # `core` is the run's state machine. Without a `replay` of its code, its pending steps are unknown.
         if cached is None or cached.core.replay is None:
             return []
-        # A run that started before the group's clock was set back still counts by the earlier clock. `ahead` is the
-        # difference, and converts the run's times to the group's.
+        # If the group's clock was set back by an hour after this run started, the run still counts by the earlier
+        # clock. Its times are then an hour `ahead` of the group's.
         ahead = runs.clock_ahead(self._routing.state(group), run)
         return [
             DueView(at - ahead, kind, run.id, wait.path)

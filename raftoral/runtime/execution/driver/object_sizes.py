@@ -75,7 +75,7 @@ def estimate_size(*roots: object) -> int:
         # Take a larger sample of a container that is no sample itself, while there are visits to spare.
         is_detailed = copies == 1 and len(queue) < VISITS_MAX // 8
         queue.extend(_sample_of(parts, copies, is_detailed=is_detailed))
-        # Searching a container for outliers takes time too.
+        # The search for outliers measures every item of the container. Count 100 of those as one visit.
         visits += len(parts) // 100 if len(parts) <= MEASURED_MAX else 0
     return int(total)
 
@@ -85,6 +85,7 @@ def _sample_of(
 ) -> Iterator[tuple[object, float]]:
     """Yield some parts of an object that represents ``copies`` objects, each with how many it represents."""
     sample_size = SAMPLES if is_detailed else NESTED_SAMPLES
+    # Up to this many items are all visited.
     unsampled_max = 4 * SAMPLES if is_detailed else SAMPLES
     # Sample the outliers and the other items separately. Each such group is a stratum.
     strata = _split_outliers(parts) if len(parts) > SAMPLES else (parts,)
@@ -96,7 +97,9 @@ def _sample_of(
         for part in sample:
             share = copies * len(stratum) / len(sample)
             holders = sys.getrefcount(part) - _OWN_REFERENCES
-            # If 1,000 dicts all refer to one string, that string exists once, and must not count for each of them.
+            # `share` is how many objects this part stands for, and `holders` how many refer to it. If 1,000 dicts all
+            # refer to one string, its share is 1,000, but it exists once. So divide the share of a widely held object
+            # by its holders.
             yield part, max(1.0, share / holders) if holders > SAMPLES else share
 
 
