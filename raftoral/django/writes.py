@@ -7,6 +7,9 @@
 
 The record is an empty `on_commit` hook, which Django drops when the transaction ends or its savepoint is rolled back. A
 `TestCase` wraps each test in atomic blocks of its own, which do not count; any other is an *application's block*.
+
+Tests may count their `on_commit` hooks, so inside a `TestCase` the record is not a hook. There the application's block
+is only a savepoint in the test's transaction, and this module notes the id of that savepoint (`_written_in_test`).
 """
 
 from __future__ import annotations
@@ -71,15 +74,17 @@ def is_in_transaction(connection: Any) -> bool:
 def has_written(connection: Any) -> bool:
     """Return whether the open application's block of a connection has changed rows."""
     if _is_in_test_case(connection):
+        # Django lists the savepoints of the open blocks, so the noted one is among them until its block ends.
         return _written_in_test.get(connection, "") in connection.savepoint_ids
     # The second item of a pending hook is its function.
     return any(hook[1] is _written for hook in connection.run_on_commit)
 
 
 def _note_write(connection: Any) -> None:
-    # Tests may count their hooks. So they get none, and the savepoint of the application's block is noted instead.
     if _is_in_test_case(connection):
-        # Find the savepoint of the first block after the `TestCase`'s own. The outermost block has none, hence the - 1.
+        # With the blocks [test class, test, application], `savepoint_ids` is [test's, application's], since the
+        # outermost block has no savepoint. So the application's is at index 1, the number of the test's blocks minus 1.
+        # It is None for a block with ``savepoint=False``.
         of_tests = sum(each._from_testcase for each in connection.atomic_blocks)  # noqa: SLF001
         _written_in_test[connection] = connection.savepoint_ids[of_tests - 1] or ""
     elif connection.commit_on_exit:  # Otherwise AUTOCOMMIT is off, and the block commits nothing.

@@ -110,25 +110,30 @@ def is_tied(reader: Reader, run: Run, replay: Replay, path: str, secret: TokenSe
     # `secret` is the cluster's key for tokens, and `since` the time at which it was created.
     if not secret.data or secret.since >= restored_at:
         return False  # The lost cluster did not have this key.
-    # If the run's first event (position 0) is from after the restore, its start was repeated. The token is then tied
-    # only if the run has the same lineage and input as before. The lineage is the same only if it is *inherited* from
-    # an outbox (the application's table of starts), a schedule or a parent. But a child, whose id has a slash, may have
-    # got another input from its parent. A later history of a run (`generation` above 0) may have another input too.
+    # Suppose that the run's start was lost and then repeated, so that its first event (position 0) is from after the
+    # restore. It needs the same lineage and the same input as before, which takes three things:
+    #   - Its lineage is *inherited*: given by a schedule, a parent, or a row in the application's table of starts.
+    #     Otherwise the lineage is the time of the start, which has changed.
+    #   - It is no child, whose id has a slash. A parent may pass another input the second time.
+    #   - This is its first history. After a continue-as-new, it may have another input too.
     has_same_start = lineage.is_inherited(run) and "/" not in run.id and not run.generation
     if _is_repeated(reader, run, 0) and not has_same_start:
         return False
-    # Check the inputs since the restore. A result breaks the tie, since a repeated step may have returned something
-    # else. A message is the same as before, but if the callback is in one of several parallel branches, the message may
-    # have reached another branch earlier or later than it did then. `fan_out_of` is 1 if the callback has no branch
-    # beside its own.
+    # Each input since the restore must be the same as before:
+    #   - A result may not be, since a repeated step can return something else.
+    #   - A message is. But suppose that the callback is in one of several parallel branches, and another receives the
+    #     message. That may happen before the callback is opened one time, and after it the other.
+    # `fan_out_of` is 1 if the callback has no branch beside its own.
     is_alone = replay.fan_out_of(path) == 1
     return all(is_alone and isinstance(each, _MESSAGES) for each in _repeated(reader, run, 0))
 
 
 def is_outdated(reader: Reader, run: Run, callback: CallbackWait) -> bool:
     """Return whether a restored run has had an input since it opened a callback, which the token does not cover."""
+    # This is asked when a step is about to send the token out. The request that it sends may depend on such an input,
+    # and so differ from the one that the lost cluster has sent with the same token.
+    #
     # Find the position at which the callback was opened. If it is not in the history yet, no input can follow it.
-    # The owner asks this when a step is about to send the token out.
     events = enumerate(runs.live_history(reader, run.id))
     openings = (
         position

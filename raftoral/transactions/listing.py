@@ -10,6 +10,8 @@ refunded. So it first lists its rows and those of its descendants (`raftoral.run
 Only activities have a connection to the database. So the node calls a transactional activity as a *probe*, which runs
 none of the activity's SQL, and returns one page of this list in the details of a failure.
 
+A *generation* is the number of one history of a run, and an operator's retry of a failed run starts the next.
+
 Rows are selected by run id, but an id can be used again. A row's key digests the run's *lineage*, which distinguishes
 those runs, and no column has that. So `to_page` computes each key again, and keeps the rows where it matches.
 """
@@ -53,8 +55,7 @@ def select(database: Database, run_id: str, query: ListQuery) -> Sequence[Sequen
     )
     # In MySQL, an id that the column's character set cannot hold is stored escaped. So look for both spellings.
     plain, escaped = text.spellings(database, run_id)
-    # A *generation* is the number of one history of a run; a retry starts the next. Despite its name, `query.keys` is
-    # such a number: the first generation whose rows are listed.
+    # Despite its name, `query.keys` is a generation: the first one whose rows are listed.
     values = {"run_id1": plain, "run_id2": escaped, "generation": query.keys}
     values |= {"run_id3": _descendants_of(plain), "run_id4": _descendants_of(escaped)}
     # `query.after` is the key at which the previous page ended. `read_replicated` runs the query, and keeps us from
@@ -101,21 +102,22 @@ def to_page(
         if key not in (expected, as_mariadb_uuid(expected)):
             continue
         stop = ""
-        # Three generations meet here. The row's `generation` is the one in its key, which a retry normally keeps.
-        # `failed_in` is the one in which the step failed, and `info.generation` is the restored run's present one. So a
-        # lower `failed_in` means that the run was retried since. For a descendant, the present one is not known.
+        # Suppose that `ship` failed in generation 0 (`failed_in`), and the run was then retried, so it is in generation
+        # 1 (`info.generation`). The retry has lifted that bar, so leave it out. The present generation of a descendant
+        # is not known here, so its bars stay.
         is_bar = failed_in is not None and not has_result
         if is_bar and row_run == run_id and failed_in < info.generation:
             continue
-        # Read the failure only if it is from the present generation or a later one. A row whose activity has committed
-        # midway, without a result, can have a failure but no `failed_in`. That counts as generation 0.
+        # Find out whether the step was cancelled or terminated in the lost cluster. The restored run does not know of
+        # that *stop*, and would take the bar for an ordinary failure, so it must not start the step. Only a failure
+        # from the present generation or a later one matters. `failed_in` is missing if the activity has executed COMMIT
+        # itself before it failed. That counts as generation 0.
         if failure is not None and row_run == run_id and (failed_in or 0) >= info.generation:
             # The failure may be encrypted. `results.open` has the node decrypt it, and `wait` awaits that.
             ended, cancelling = unpack_failure(database.wait(results.open(bytes(failure))))
-            # Set `stop` to "Cancelled" or "Terminated" if the step was stopped from outside. The restored run does not
-            # know of that stop, and would take the bar for an ordinary failure. So it must not start such a step.
-            # `ended` is [name, message, details], and `STOPS` has the (name, message) of each such failure. A cancelled
-            # step may also have raised an error of its own, and then only `cancelling` shows the cancellation.
+            # `ended` is [name, message, details]. `STOPS` has the (name, message) of each failure that a stop causes,
+            # and the name is "Cancelled" or "Terminated". A cancelled step may also have raised an error of its own,
+            # and then only `cancelling` shows the cancellation.
             if tuple(ended[:2]) in STOPS:
                 stop = str(ended[0])
             else:

@@ -8,8 +8,10 @@ So a connection that refuses a write is discarded. Asking the server whether it 
 pooler may send queries to a replica and writes to the primary. A poll writes nothing, so `may_be_former_primary` tests
 its connection with an update that matches no row.
 
-If a step fails on a new connection too, the address still leads to the old server. No connection is then discarded for
-2 s, and later for up to 8 s.
+A former primary may also still accept writes. On PostgreSQL, a poll then notices that its synchronous standby has left.
+
+If a step fails on a new connection too, the address still leads to the old server, and reconnecting at once would be in
+vain. So no connection is discarded for the next 2 s. That delay doubles with further failures, up to 8 s.
 
 A *step* is a workflow's call that writes to the application's database. A *poll* is a node's regular read of a table
 there. The refused writes are remembered for each database, and `recent_refusals` tells the node about them.

@@ -34,6 +34,7 @@ def walk(top: History, route: Route, at: int, direction: int, resolve_child: Chi
     yield from _walk_run(route, top.at(route), at, direction, resolve_child)
     for depth in reversed(range(len(route))):
         parent, path = top.at(route[:depth]), route[depth]
+        # The parent's stop after which the child's stops come.
         entry = len(parent.trace.stops) - 1 if path == NEXT else parent.trace.child_stops[path]
         # Backwards, the stop that has requested the child comes next. Forwards, it has been passed already.
         if direction < 0:
@@ -54,6 +55,7 @@ def _walk_run(
 ) -> Walk:
     """Yield the stops of one run and its children. With ``skip_child``, omit the child that starts at ``at``."""
     last = len(history.trace.stops) - 1
+    # The path of each step that requests a child, by the stop at which it does.
     entries = history.trace.child_at_stop
 
     def walk_child(stop: int) -> Walk:
@@ -61,9 +63,11 @@ def _walk_run(
         path = entries.get(stop, NEXT)
         child = history.children.get(NEXT) if path == NEXT else resolve_child(route, history, path)
         if child is not None:
+            # A walk leaves out the stop at which it starts. So start at stop 0, or one beyond the last.
             start = 0 if direction > 0 else len(child.trace.stops)
             yield from _walk_run((*route, path), child, start, direction, resolve_child)
 
+    # Going forwards from a stop that has a child, that child's stops come first.
     if direction > 0 and not skip_child and (at in entries or at == last):
         yield from walk_child(at)
     # Stop 0 is the event that starts a run, and is never visited.

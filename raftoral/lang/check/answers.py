@@ -164,8 +164,11 @@ def _then(first: _Paths, second: _Paths, after: str = "end") -> _Paths:
     paths = {(way, count): span for (way, count), span in first.items() if way != after}
     for (way, count), span in first.items():
         for (next_way, more), next_span in second.items() if way == after else ():
-            # Choose the location to report. It is the latest answer, but once there are two, it stays at the second,
-            # which is the first wrong one. On a path without any answer, it is the jump.
+            # Choose the location to report:
+            #   - `first` has two answers: keep its location, since the second answer is the first wrong one.
+            #   - `second` has an answer (`more`): take that, the latest one.
+            #   - Neither has one: take the location of `second`, which is its jump, if it has one.
+            #   - Only `first` has one: keep that answer's location.
             span_to_report = next_span if count < 2 and (more or not count) else span
             paths.setdefault((next_way, min(2, count + more)), span_to_report)
     return paths
@@ -236,15 +239,18 @@ class _Counter:
                 return _ERROR | _EMPTY
 
     def _loop(self, node: ast.While | ast.For) -> _Paths:
+        # The paths of one iteration. A `continue` ends it as the end of the block does.
         once = _then(self._one_of(node.block), _EMPTY, after="continue")
         # Zero, one and two iterations are enough, because the count stops at 2.
         paths = _EMPTY | once | _then(once, once)
         match node:
-            # `while true` never ends normally. Without a jump, it fails at its `max`.
+            # `while true` never ends normally. Without a jump, it fails once it has reached its limit of iterations,
+            # `max`.
             case ast.While(_, ast.Literal(_, True)):
                 paths = _then(paths, _ERROR)
             case _:
                 pass
+        # After a `break`, the code continues behind the loop.
         return _then(paths, _EMPTY, after="break")
 
     def _try(self, node: ast.Try) -> _Paths:

@@ -14,8 +14,8 @@ the arguments of activities, the inputs of children, checkpoints, and responses 
 A step's *lane* lists the concurrent branches that enclose it, such as ``("race#0", "card")`` for the branch `card` of a
 race. It is empty outside all branches (`raftoral.machines.retry.lanes`).
 
-Today a retry is refused if it would drop a step with an effect, such as `book_courier`. But earlier releases allowed
-that, and a log may still hold their retry commands.
+A new retry is refused if it would drop a step with an effect, such as `book_courier`. But earlier releases allowed
+that, and a replica must still apply the retry commands that they have left in the Raft log.
 """
 
 from __future__ import annotations
@@ -91,6 +91,7 @@ def find_carriers(events: Sequence[Event]) -> dict[str, list[int]]:
         else:
             # The event's values cannot be searched, so assume that it has every token that its code could see.
             for outer in _enclosing(lane):
+                # A callback that has ended and has a known carrier is accounted for, and gets no more by this guess.
                 in_lane[outer] = [p for p in in_lane[outer] if not (p in ended and p in carriers)]
                 found.update(in_lane[outer])
         for path in sorted(found):

@@ -117,15 +117,16 @@ class DamagedRuns:
         self, reader: Reader, run: Run, lost: list[Committed]
     ) -> list[Committed]:
         """Return those ``lost`` steps of one run that it still relies on."""
-        # Find the generation whose history has each step. A step's `identity` does not change when a retry carries it
-        # into the current one.
+        # Whether a step was given up is recorded in the history that has the step, so find that generation. A retry
+        # carries completed steps into the current one, and they keep their `identity`.
         current = {each.identity for each in committed_steps.of_run(reader, run)}
         by_generation: dict[int, list[Committed]] = defaultdict(list)
         for each in lost:
             if each.identity in current:
                 by_generation[run.generation].append(each)
-            # The step is in an earlier generation. `lineage` tells this run from an older one with the same id. A step
-            # that fits neither case is dropped: after a restore from a backup, the run may not have it.
+            # Otherwise the step may be in an earlier generation, its `last_generation`. It must then be of this run,
+            # and not of an older one with the same id, which has another `lineage`. A step that fits neither case is
+            # dropped: after a restore from a backup, the run may not have it.
             elif each.lineage == lineage.of_run(run) and each.last_generation < run.generation:
                 by_generation[each.last_generation].append(each)
         histories = {each: runs.history(reader, run.id, generation=each) for each in by_generation}

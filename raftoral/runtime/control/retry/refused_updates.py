@@ -42,8 +42,8 @@ def explain(run_id: str, events: Sequence[Event], cut: Cut) -> str:
         return ""
     # The position at which each update was accepted, by the path of its step. A refusal has that path in `accepted`.
     accepted = {each.path: at for at, each in enumerate(events) if isinstance(each, UpdateAccepted)}
-    # The positions of the failures that the retry attempts again: those that ended the run, and the dropped ones that
-    # the code has not handled.
+    # The positions of the failures that the retry attempts again, such as that of `pay_out`. They are those that ended
+    # the run (`causes`), and the other dropped ones, unless the code has caught them and gone on (`handled`).
     repeated = {
         *cut.causes,
         *(
@@ -61,11 +61,15 @@ def explain(run_id: str, events: Sequence[Event], cut: Cut) -> str:
             continue
         if not (refusal := refusals.get(at)):
             continue
-        # The retry removes the reason for a refusal in two cases. In the first, clean-up code has refused the update
-        # only because the run was ending. `cut.ordinary` has the events that would have happened without that end.
+        # The retry removes the reason for a refusal in two cases. In the first, clean-up code, such as a `finally`
+        # block, has refused the update because the run was failing. After a retry, it may not fail. But a refusal in
+        # `cut.ordinary` would have been given even if the run had gone on.
         is_due_to_end = refusal.cleanup and at not in cut.ordinary
-        # The second is the module's example: the update was accepted, then a step failed that the retry repeats, and
-        # the refusal followed.
+        # The second is the module's example, with its events in this order:
+        #
+        #   accepted[...]    `withdraw` is accepted
+        #   last_repeated    `pay_out` fails
+        #   at               the update is refused
         if is_due_to_end or (at in after_repeated and accepted[refusal.accepted] < last_repeated):
             return (
                 f"it has refused the update of step `{refusal.accepted}` ({refusal.update_id}), and a retry could do "

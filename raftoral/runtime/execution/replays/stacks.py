@@ -50,6 +50,7 @@ would leave the watched block open, so that a later abort would hit that code.""
 
 def frames_of(thread: int) -> list[FrameType]:
     """Return a thread's frames, innermost first, up to its event loop if it has one."""
+    # `_run_once` is the method in which asyncio's loop calls its callbacks.
     return list(takewhile(lambda frame: frame.f_code.co_name != "_run_once", stack_of(thread)))
 
 
@@ -65,9 +66,11 @@ def may_keep_lock(frames: list[FrameType], *, in_methods: bool) -> bool:
     jump of a loop counts as safe, so that every loop can be aborted.
     """
     code = frames[0].f_code
+    # `f_lasti` is the offset of the instruction that the thread is at.
     if "JUMP" in dis.opname[code.co_code[frames[0].f_lasti]]:
         return False
-    # In a generator under `contextmanager`, the method is the second frame.
+    # Look at two frames. In a generator under `contextmanager`, the innermost frame is the generator's, and the
+    # `__enter__` or `__exit__` that runs it is the second.
     if in_methods and any(frame.f_code.co_name in _LOCK_METHODS for frame in frames[:2]):
         return True
     return frames[0].f_lineno in _locking_lines(code)
