@@ -203,6 +203,8 @@ async def send_batch(
     try:
         for op in batch:
             try:
+                # `code` is set if the caller has passed the workflow's function, and not just its name. The check may
+                # deploy that function, and refuses an outdated one.
                 if op.code is not None:
                     await caller._check_code(op.code, op.version)  # noqa: SLF001
                 if caller._interceptors():  # noqa: SLF001
@@ -217,6 +219,7 @@ async def send_batch(
         for each in reversed(entered.values()):
             each.leave(error)
         raise
+    # Each start's interceptors see its refusal. If they raise an error of their own, that replaces it.
     for op, each in reversed(entered.items()):
         refusals[op] = each.leave(refusals[op]) or refusals[op]
     return [refusals[op] for op in batch]
@@ -239,7 +242,8 @@ async def _request(
         else:
             for op, result in zip(batch, results, strict=True):
                 refusals[op] = None if result.error is None else from_fields(result.error)
-    # Also resend alone the starts with an error that the caller can explain or overcome for a single start.
+    # Send alone each start that has no answer yet. Also resend those whose error is in `_refusals_to_repeat`: for
+    # example, some callers add advice to an `UnknownDefinition`, but only when a single start raises it.
     for op in batch:
         if op in refusals and not isinstance(refusals[op], caller._refusals_to_repeat):  # noqa: SLF001
             continue

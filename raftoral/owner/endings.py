@@ -12,12 +12,15 @@ The outcomes are:
     DONE          it returned, but its result could not be stored
     UNKNOWN       it was interrupted, or its response was lost
 
+A *saga* is a block that, if it fails, undoes its earlier steps by running their *compensations*, such as a refund.
+
 A ``wait`` below is the pending step, and ``wait.outcome`` is the outcome of its earlier attempts. ``wait.rules`` has
 the behaviour of the release that started the run. Early releases did not record outcomes (``records_outcomes``), and
 their runs must keep behaving as they did.
 
 A stored failure is ``[name, message, details, ...]``. Raftoral keeps notes of its own, called *marks*, among the
-details. The helpers at the end of the module add and remove them.
+details, such as ``{"outcome": "unknown"}``. An attempt also uses marks to report to its *owner*, the object that drives
+the run and decides on a retry. The helpers at the end of the module add and remove them.
 """
 
 from __future__ import annotations
@@ -44,7 +47,8 @@ def failed_event(wait: ComputeWait, failure: Failure, last: AttemptOutcome) -> A
     ``last`` is the caller's view of the last attempt. The failure overrides it if it implies a possible effect, as a
     timeout does.
     """
-    # If the last attempt never started, the earlier attempts decide.
+    # Suppose that attempt 1 has timed out, and the step is cancelled before attempt 2 calls the activity. An attempt
+    # that never started says nothing, so the earlier ones decide.
     outcome = wait.outcome if last is AttemptOutcome.NOT_STARTED else last
     # Some failures tell the outcome themselves: a timeout means UNKNOWN, whatever the caller has seen.
     if (implied := outcome_of_failure(failure)).may_have_effect:
@@ -89,6 +93,7 @@ def outcome_of_raising(wait: ComputeWait, name: str, classes: Sequence[str]) -> 
     )
     if is_task_cancelled and wait.rules.records_outcomes:
         return AttemptOutcome.UNKNOWN
+    # An ordinary exception. The runs of early releases count asyncio's cancellation as one too.
     return AttemptOutcome.NO_EFFECT
 
 

@@ -6,9 +6,12 @@ cause appears or changes. A test should be able to check both without a node.
 
 The rules for causes and reports are shared with real nodes, and this module only gathers their input from the world.
 
-A *row* is (cause, number of runs, examples), and an example is (since when, run id). Most rows come from *counters*:
-the stored state counts the runs that are failed, paused or held, by cause. The rows about steps in progress come from
-each run's `RunOwner`, which executes it.
+That input is a list of *rows*. Each has a cause, the number of its runs, and a few examples as (since when, run id):
+
+    (Cause(kind="failed", workflow="order", version=1, step="charge", detail="Declined"), 40, [(1700, "order-7")])
+
+Most rows come from *counters*: the stored state counts the runs that are failed, paused or held, by cause. The rows
+about steps in progress come from each run's *owner*, the object in memory that executes it.
 """
 
 from __future__ import annotations
@@ -70,6 +73,7 @@ def attention_of(
         if steps and (need := causes.need_of(run, steps)) is not None:
             kind, step = need
             messages[run.id] = step.message
+            # Steps that keep failing with different errors are different causes.
             detail = step.error if kind == "failing" else ""
             cause = Cause(kind, run.name, run.version, step.name, detail)
             example = (step.since, run.id)
@@ -118,14 +122,15 @@ def _is_expected(world: World, cause: Cause, first: Run) -> bool:
     that their workflow declares, such as `OutOfStock`. A cause's ``detail`` is the reason of the pause, or the error.
     """
     if cause.kind == runs.PAUSED:
-        # Two kinds of pause end without an operator. With `TURN_REASON`, an operator has resolved the run's held step
-        # already, and its parent or schedule has yet to let it continue. With `is_waiting`, the run waits for a place
-        # in a queue.
+        # Two kinds of pause end without an operator:
+        # - `TURN_REASON`: the run is no longer held, and its parent or schedule has yet to let it continue.
+        # - `is_waiting`: the run waits for a place in a queue.
         return cause.detail == held_runs.TURN_REASON or queued_runs.is_waiting(first)
     # An `unstarted` run is only the record of a start that was refused. Its workflow's code never ran, so the errors
     # that the workflow declares do not excuse it.
     if cause.kind == runs.FAILED and not first.unstarted:
         return cause.detail in declared_errors(world.definition_of(first.id))
+    # A delayed run waits for its start time.
     return cause.kind == DELAYED
 
 

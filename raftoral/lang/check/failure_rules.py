@@ -99,7 +99,10 @@ def _check(checker: Body, block: ast.Block | None) -> None:
 
 
 def _handles_errors(node: object, group: object, child: object) -> bool:
-    """Return whether a statement may continue after an error in its ``child``. ``group`` has a group's clauses."""
+    """Return whether a statement may continue after an error in its ``child``.
+
+    A `try` may, and so may concurrent branches with `min`, `tolerate` or `outcomes`. ``group`` has those options.
+    """
     if isinstance(node, ast.Try):
         # A `catch Cancelled` must end the run, so a `try` with no other `catch` handles nothing.
         return child is node.block and not all(map(_catches_cancel, node.catches))
@@ -154,6 +157,7 @@ def _has_retry(node: ast.ComputeStmt) -> bool:
 def _warn_of_single_attempt(checker: Body, node: ast.ComputeStmt) -> None:
     """Warn if a step that has no handler is `best_effort` and has no `retry`."""
     clause = _best_effort_clause(node)
+    # With `compensate`, the clause is an error, which `_check_compute` has reported.
     if clause is not None and node.compensate is None and not _has_retry(node):
         checker.diagnostics.warning(
             "RWF0514",
@@ -203,12 +207,14 @@ def _check_reachable(
             if activity is not None and activity.definition.raises:
                 # The activity may raise a subclass of a declared error, under a name that is not known here.
                 return
+        # A step's `deadline` clause lets it fail although its activity declares no error.
         elif isinstance(node, ast.Deadline):
             raised |= {"DeadlineExceeded", "CompensationFailed"}
         # Anything else is an expression or a loop, which may raise a built-in error such as `DivisionByZero`.
         elif not isinstance(node, _NEVER_FAILING):
             raised |= {*EXPRESSION_ERRORS, "Failed"}
-    # A handler that names `Cancelled` or `CompensationFailed` counts as reachable, whatever the body has.
+    # A handler with names is reachable if one of them is possible; `Cancelled` and `CompensationFailed` always count as
+    # possible. A handler of all errors is reachable if the body raises any.
     possible = {*raised, "Cancelled", "CompensationFailed"}
     is_reachable = not possible.isdisjoint(caught) if caught else bool(raised)
     # The mistake is to expect a step's failure in the handler, so a body without steps is not reported.

@@ -4,12 +4,14 @@ An operator adds key B to the key file of node 1, while nodes 2 and 3 still have
 at once, the others could not read those runs. So it keeps using A until all three have reported B.
 `raftoral.runtime.cluster.keys` sends the reports, and chooses the key.
 
-Each node reports the ids in its key file. A key becomes *active* when it is the newest one that all nodes with a
-key file have; a node that has not reported is assumed to lack it. Every key that was ever active stays recorded,
-even after a restore, since stored values may need it. The record is seeded with the first report of each node
-that is present when reporting starts, because those keys may have been used already.
+Each node reports the ids in its key file, oldest first. A key becomes *active* when it is the newest one that all nodes
+with a key file have; a node that has not reported is assumed to lack it. Every key that was ever active stays recorded,
+even after a restore, since stored values may need it.
 
-Storage keys: ``k/<node>`` reports, ``U`` the active ids, ``I`` present once that seeding is over.
+A cluster may have encrypted before its nodes began to report. So at first there is a period of *seeding*, in which all
+keys in a node's first report become active. It ends once every node has reported and some key is active.
+
+Storage keys: ``k/<node>`` reports, ``U`` the active ids, ``I`` present once the seeding is over.
 """
 
 from __future__ import annotations
@@ -68,7 +70,7 @@ def ids_to_activate(reader: Reader, nodes: Collection[NodeId]) -> list[bytes]:
     if len(reported) < len(nodes):
         return []
     common, used = common_ids(reported), active_ids(reader)
-    # From each file, take the last key that all files have.
+    # From each file, take the last key that all files have. The files [A, B, C] and [A, B] both give B.
     newest = (key for each in reported for key in [k for k in each.ids if k in common][-1:])
     return [key for key in dict.fromkeys(newest) if key not in used]
 
@@ -83,11 +85,11 @@ def report(txn: Transaction, command: ReportKeys, nodes: Collection[NodeId]) -> 
     for key in [key for key, _ in txn.scan(_REPORTS)]:
         if NodeId(int.from_bytes(key.removeprefix(_REPORTS), "big")) not in nodes:
             txn.delete(key)
-    # A node's first report, before all have reported: it may have encrypted with any of these keys already.
+    # A node's first report during the seeding: it may have encrypted with any of these keys already.
     if txn.get(_SEEDED) is None and txn.get(_report_key(command.node)) is None:
         _activate(txn, command.ids)
     txn.put(_report_key(command.node), pack_record([command.source, command.ids]))
-    # All nodes have reported, so the seeding is over. The keys of a node that joins later must be shared first.
+    # End the seeding. The keys of a node that joins later must be shared before they become active.
     if active_ids(txn) and len(reports(txn, nodes)) == len(nodes):
         txn.put(_SEEDED, b"1")
     _activate(txn, ids_to_activate(txn, nodes))

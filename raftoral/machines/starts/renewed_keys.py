@@ -1,7 +1,8 @@
 """Renews the idempotency keys that the code has chosen, for a run that does compensated work again.
 
-An order charges a card under the key ``order-7``, fails, and refunds the charge. It is then started again, or forked,
-and sends ``order-7`` once more. The provider recognizes the key, and returns the old charge without taking any money.
+An order charges a card under the key ``order-7``, fails, and refunds the charge. It is then started again, or *forked*:
+copied up to some point of its history, to go on from there. The new run sends ``order-7`` once more. The provider
+recognizes the key, and returns the old charge without taking any money.
 
 So a key is *spent* when its work is compensated. A run that replaces or forks another stores how often each key was
 spent, and sends ``order-7/redo-1``. Its children inherit the numbers. The key of work that was not compensated is sent
@@ -45,6 +46,7 @@ def to_send(reader: Reader, run_id: RunId, key: str, forms: Iterable[bytes]) -> 
     encrypted one, since the key may have been spent before and after the cluster began to encrypt.
     """
     digests = {*map(explicit_keys.digest, forms)}
+    # Each form has its own digest and count. A key that was spent once in each form is sent as `redo-2`.
     number = sum(int(reader.get(keyspace.renewed_key(run_id, each)) or 0) for each in digests)
     return f"{key}/redo-{number}" if number else key
 
@@ -76,6 +78,7 @@ def relatives(reader: Reader, run_id: RunId) -> list[str]:
     """
     if (run := runs.find(reader, run_id)) is None:
         return []
+    # Decode only the events about children. A child's request and its end have the same step `path`.
     kinds = history.ChildRequested, history.ChildEnded
     events = [
         history.decode(data)

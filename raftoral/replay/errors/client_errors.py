@@ -9,7 +9,11 @@ second one failed. So a `Client` also has a function that looks for an earlier r
 (`raftoral.replay.errors.resends`).
 
 Two results are derived from the table. The *outcome* says whether the attempt may have taken effect, and is stored with
-the failure. The *kind* is finer, and decides whether the step is retried, fails, or waits for an operator.
+the failure. The *kind* is finer, and decides whether the step is retried, fails, or waits for an operator. For example,
+the outcome of a database's deadlock is a plain failure, and only its kind says that the refusal is temporary.
+
+A finding also says what an error proves about *earlier* attempts. Suppose that attempt 1 has timed out, and may have
+charged the card. If attempt 2 cannot connect (`UNREACHED`) or gets HTTP 409 (`INCONCLUSIVE`), that doubt remains.
 
 Libraries are recognized by package and class name, without importing them. `raftoral.replay.errors.outcomes` reads the
 table for the outcome, and `raftoral.replay.errors.error_kinds` for the kind. To add a library, give it a `Client` with
@@ -175,6 +179,8 @@ def _classify_grpc(error: Any) -> str:
     # its own failure to connect, after it has done some of the work.
     if code in ("UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED") or "RST_STREAM" in details:
         return UNKNOWN
+    # These are like HTTP 409 and 500. `ALREADY_EXISTS`, for example, may be the answer to repeating work that an
+    # earlier attempt has done.
     if code in ("ABORTED", "ALREADY_EXISTS", "INTERNAL", "UNKNOWN"):
         return INCONCLUSIVE
     return UNREACHED if code == "RESOURCE_EXHAUSTED" else FAILED
@@ -301,6 +307,7 @@ CLIENTS: Final[Mapping[str, Client]] = {
         _rows(
             unknown="TimeoutError BrokenPipeError ConnectionAbortedError ConnectionResetError",
             unreached="ConnectionRefusedError",
+            # This row is for the class itself, and not for a subclass that a library has defined.
             ConnectionError=lambda error: UNREACHED if type(error) is ConnectionError else "",
             OSError=_classify_os_error,
         ),
@@ -416,6 +423,7 @@ CLIENTS: Final[Mapping[str, Client]] = {
         _rows(
             unreached="ConnectionTimeout",
             OperationalError=_classify_postgres,
+            # Without a code from the server, only an `OperationalError` is judged by its message.
             Error=lambda error: _classify_postgres(error) if error.sqlstate else FAILED,
         ),
         kind_rows=_rows(Error=_postgres_conflict),
@@ -436,8 +444,10 @@ CLIENTS: Final[Mapping[str, Client]] = {
         )
     ),
     "redis": Client(_REDIS, kind_rows=_rows(ResponseError=_redis_refusal)),
+    # The rows of Redis, but only for the kind, so that they change no outcome (see `Client.kind_rows`).
     "valkey": Client(kind_rows={**_REDIS, "ResponseError": _redis_refusal}),
-    # Libraries between an activity and its client
+    # Libraries between an activity and its client. The first three retry calls; `stamina` has the default `resend`,
+    # which assumes that there may have been an earlier request.
     "backoff": Client(resend=backoff_resend),
     "stamina": Client(),
     "tenacity": Client(resend=tenacity_resend),

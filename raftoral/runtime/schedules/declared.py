@@ -78,6 +78,7 @@ class DeclaredSchedules:
         self._background = background
         self._has_voted = False
         self._storing: dict[str, _Storing] = {}
+        """By schedule id, the work on the latest decision that this node has seen."""
 
     async def start(self) -> None:
         """Record this node's votes once its code is accepted, and store what they decide."""
@@ -97,6 +98,7 @@ class DeclaredSchedules:
             await self._propose(DeclareSchedules(routing.node, [*own], names, digests))
             # Wait until this node's replica has the votes, and the decisions that they have caused.
             await retry_unavailable(partial(routing.barrier, MANAGEMENT))
+        # Without an application, a node takes no part in step 2 at the top.
         if not has_application:
             return
         self._has_voted = True
@@ -169,8 +171,7 @@ class DeclaredSchedules:
             except RaftoralError as error:
                 failures += 1
                 if failures == WARN_AT_FAILURES:
-                    # The error may quote the input, which an encrypted cluster must not log. ``explanation`` omits
-                    # that.
+                    # The error may quote the input, which an encrypted cluster must not log. `explanation` omits it.
                     cause = error.explanation if self._routing.encryption.is_on else error
                     log.warning(
                         "the declaration of schedule %s is not stored yet: %s", schedule, cause
@@ -182,6 +183,7 @@ class DeclaredSchedules:
             await asyncio.sleep(RETRY_S)
 
     async def _carry_out(self, schedule: str, decision: Decision) -> None:
+        """Make one try to remove a schedule, or to store this node's declaration of it."""
         if decision.digest == REMOVED:
             await self._schedules.withdraw(schedule, decision.at)
             return
