@@ -65,6 +65,7 @@ def encode_if_json_changes(value: object) -> Any:
     """
     if not (current().rules.keeps_agent_values and _packed_unless_json_is_exact(value)):
         return None
+    # The text is empty if the outcome has an obstacle, which gives None.
     return json.loads(encode_output(value).text or "null")
 
 
@@ -98,6 +99,7 @@ def _packed_unless_json_is_exact(value: Any) -> bytes | None:
         packed = pack_value(EXACT_VALUES.encode_as(value, kind))
     except InvalidInput:
         return None
+    # Send the object through Pydantic's JSON and back. That JSON is exact if the copy has the same stored form.
     with suppress(Exception):  # The serializers and validators are the application's.
         if pack_value(EXACT_VALUES.encode(_adapter(kind).validate_json(_dump(value)))) == packed:
             return None

@@ -51,6 +51,8 @@ def still_in_doubt(
     # ``cut.dropped`` has the positions of the events that the retry drops. ``cut.handled`` has the steps whose failures
     # the code has caught, and which do not run again. `AskEnded` is the event that ends an ask.
     sent = {each.path for each in events if isinstance(each, RunAsked)}
+    # Take each dropped ask that has ended without being sent, like `reserve(6)`, and that will run again. `earlier` is
+    # its step's record, if that is of another call which may have taken effect, like `reserve(5)`.
     return {
         end.path: earlier
         for end in map(events.__getitem__, cut.dropped)

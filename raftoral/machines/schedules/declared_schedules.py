@@ -18,6 +18,9 @@ During a rollout, the registries of the nodes differ. Group 0, the Raft group th
 `raftoral.Schedule` is in force (`raftoral.machines.cluster.schedule_votes`), and the schedule's own group then gets a
 put or a drop. Each carries the time of its decision, so a late one cannot undo a newer one. `Standing` keeps that time,
 also after a drop.
+
+Releases before 3.0 kept no `Record`. For their schedules, `admit` has to guess which settings came from code, until the
+first put by code. An empty ``record.source`` marks that case.
 """
 
 from __future__ import annotations
@@ -103,16 +106,19 @@ def admit(txn: Transaction, command: PutSchedule, new: str, current: str, as_in_
         source="", is_overridden=False, known=[current] if current else []
     )
     if command.source == OPERATOR:
-        # An edit overrides the code, unless it returns to the settings that the code has declared last.
+        # An edit overrides the code, unless it returns to the settings that the code has declared last. With no known
+        # settings, the operator is creating the schedule, and there is nothing to override.
         if record.known:
             declarations.store(txn, key, record._replace(is_overridden=new != record.known[-1]))
         return True
     if not record.source:
-        # The known settings are the assumed ones. Their digest covers less of the input, and may stand for these.
+        # Earlier releases computed the digest from less of the input. So unchanged code now puts `new`, where the
+        # stored schedule has `as_in_2_0`. Replace that, or the upgrade would look like a change of the settings.
         record = record._replace(
             known=[new if each == as_in_2_0 else each for each in record.known]
         )
     if command.source == REGISTRY:
+        # Several nodes carry out each decision of group 0, so the same put may arrive again.
         is_repeated = command.decided_at == old.decided_at
         # An outdated decision changes nothing, and a repeated one does not undo an operator's edit.
         if command.decided_at < old.decided_at or (is_repeated and record.is_overridden):

@@ -83,6 +83,7 @@ class Leftovers:
             inputs += frame.f_locals.values()
             frame = frame.f_back
         self.on_used(inputs)
+        # `at` is still None if the loop has not reached the application's code.
         if at is not None:
             key = id(effect)
             self._unused[key] = (
@@ -195,6 +196,7 @@ def warn_unless_started(generator: Any, workflow: str) -> None:
         return
     frame = generator.gi_frame
     start = frame.f_lasti
+    # The call may come from an activity or an update's handler, and so from inside a run.
     fix = (
         "`CallWorkflow` in workflow code"
         if running_workflow()
