@@ -2,7 +2,10 @@
 
 When the user saves `order.py`, the debugger must run the new code without a restart. Python would return the cached
 modules, so `Draft` removes the project's own modules from `sys.modules` and imports them again. Installed libraries
-stay. A `.rwf` file is simply compiled again.
+stay. A `.rwf` file, in Raftoral's own workflow language, is simply compiled again.
+
+The result of a load is a `Code` for each workflow: the object through which the debugger runs that workflow, shows its
+source and evaluates expressions, in either language.
 """
 
 from __future__ import annotations
@@ -105,6 +108,7 @@ class Draft:
             self._stamps[file] = _file_stamp(file)
             return read(path)
 
+        # This compiles the file into *units*, one for each workflow.
         inspector = Inspector(read_source(self.path), read_and_watch)
         # The workflows of one file share this list, in which they find each other.
         family: list[Code] = []
@@ -113,7 +117,11 @@ class Draft:
         self.has_tests = inspector.has_tests
 
     def _load_python(self, kept: dict[str, Any]) -> None:
-        """Import the file and the user's modules afresh, except the ``kept`` ones. On failure, restore them all."""
+        """Import the file and the user's modules afresh. On failure, put the previous modules back.
+
+        ``kept`` is empty, or else has all of the user's modules that are loaded already. Those are then not imported
+        again.
+        """
         for name in () if kept else self._modules:
             _forget(name)
         importlib.invalidate_caches()
@@ -123,6 +131,7 @@ class Draft:
         old_setting, sys.dont_write_bytecode = sys.dont_write_bytecode, True
         try:
             module, registry = load_code(self.spec)
+            # `registry` has the file's workflows. A `Project` creates their `Code` objects, and caches their source.
             project = Project([*registry.workflows.values()], vars(module))
             codes: list[Code] = [project.code(each) for each in registry.workflows.values()]
         except BaseException as error:

@@ -1,8 +1,13 @@
 """Finds references and renames symbols across the `.rwf` files of a workspace.
 
-Each file has its own index, with its own `Symbol` objects. So across files, a symbol is identified by the file that
-declares it, its *home*, and by the span of its declaration. Only the files that import the home are checked, each at
-most twice, so the cost is linear in the workspace.
+Suppose that `shop.rwf` declares the record `Order`, and `billing.rwf` imports it. To *check* a file is to parse and
+type-check it. That gives a `Document`, whose ``index`` has the file's names, or is None if the file does not parse.
+Each index has its own `Symbol` object for `Order`. So across files, a symbol is identified by the file that declares
+it, its *home*, and by the span of its declaration. Only the home and the files that import it are checked, each at most
+twice, so the cost is linear in the workspace.
+
+The file that is being edited often has a half-written line. `Workspace.repaired` replaces such lines with ones that
+parse, so that the rest of the file can still be searched.
 """
 
 from __future__ import annotations
@@ -41,6 +46,7 @@ class Workspace:
         # The file parses, or it exceeds the parser's limits on size and nesting, and so cannot be repaired.
         if document.index is not None or not check_limits(document.source, Diagnostics()):
             return self
+        # The parser's diagnosis includes a repaired text.
         text = diagnose_syntax(document.source).text
         before, after = document.source.text.split("\n"), text.split("\n")
         changed = {
@@ -86,6 +92,7 @@ class Workspace:
         bundle = imports.bundle_imports(
             Source(str(file), self._read(file) or ""), self.loader(file)
         )
+        # The bundle is the file's text with all that it imports appended. `split` returns those files by path.
         _, imported = imports.split(bundle)
         return any((file.parent / path).resolve() == other for path in imported)
 
@@ -103,7 +110,11 @@ class Workspace:
     def _candidates(
         self, file: Path, symbol: Symbol, files: Collection[Path], part: str
     ) -> Iterator[Path]:
-        """Yield the files that can see a symbol and contain the text ``part``."""
+        """Yield the files that can see a symbol and contain the text ``part``.
+
+        Importers can refer to an *exported* symbol, such as a record. Any other, such as a local variable, is seen only
+        by ``file``. The search for ``part`` comes first, since it is cheaper than following a file's imports.
+        """
         home = home_of(file, symbol)
         for other in sorted({file, home, *files}) if symbol.is_exported else [file]:
             if part in (self._read(other) or "") and (
@@ -132,6 +143,7 @@ class Workspace:
             assert index is not None
             edits = index.rename_edits(own, name).items()
             fixes[other] = Fix("rename", tuple(Edit(*each) for each in edits))
+        # Try the edits on a copy of the workspace. `apply_fixes` returns the new text and a count.
         texts = {
             other: apply_fixes(self.document(other).source.text, [fix])[0]
             for other, fix in fixes.items()

@@ -8,10 +8,12 @@ closed: an operator first sends the lost requests again, and then runs `raftoral
 
 - reads, and the declarations that services make when they start;
 - the operator's `raftoral` commands;
-- rows from before the restore that the application's *outbox*, a table of starts and signals, delivers again;
-- a start that only joins an existing run.
+- a start that only joins an existing run;
+- lost requests that the *outbox* sends again. That is a table in the application's database, into which it writes
+  starts and signals for the cluster. The table has outlived the cluster, so it still has those from after 09:00.
 
-Reopening has a second effect. A cluster does not deliver an outbox whose rows another cluster has received: that outbox
+Reopening has a second effect. Suppose that an application loses its data folder and starts an empty cluster, with the
+same outbox. The new cluster lacks the runs of the rows that the old one has received, so it delivers none: the outbox
 is *held*. `Gate.reopen` releases it, and `closed_warnings` reports both conditions.
 
 Group 0, the Raft group with the cluster's metadata, is on every node. It stores whether the cluster is closed
@@ -52,7 +54,8 @@ _CHANGES: Final = {
 } - {schedules.PutSchedule, runs.BeatCallback}
 """The operations that change runs, and so are refused.
 
-`PutSchedule` passes, because services declare their schedules when they start. A callback's heartbeat passes too.
+`PutSchedule` passes, because services declare their schedules when they start. So does `BeatCallback`, by which an
+outside system only says that it is still working on a result for a run.
 """
 
 _CLOSED: Final = (

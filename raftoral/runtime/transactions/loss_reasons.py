@@ -1,11 +1,13 @@
 """Words the reason for which a run is blocked after its database has lost one of its commits.
 
 A failover loses the debit that transfer-7 has committed, so `raftoral.runtime.transactions.row_guard` does not let the
-credit start. The operator then has up to four choices, which this text lists with their commands:
+credit start. The run is *parked*: it does nothing more until an operator steps in. The operator has up to four choices,
+which the reason lists with their commands:
 
 - drop the run, with `terminate`;
 - do the lost steps again, with `terminate` and `fork`;
-- compensate only the steps that are not lost, with `cancel` and a `skip` for each lost one;
+- undo (*compensate*) only the steps that are not lost: `cancel` starts the undoing, and a `skip` for each lost step
+  keeps it from refunding a debit that no longer exists;
 - redo the debit by hand, insert its row, and `resume`.
 
 Operators copy these commands, so each must be safe as it is printed. A choice that is not safe for a run is left out.
@@ -27,6 +29,7 @@ if TYPE_CHECKING:
     from raftoral.replay.transactional import Loss
 
 SKIPS_SHOWN: Final = 3
+"""The most commands that the choice to compensate lists at a time, counting its `cancel`."""
 
 
 def loss_reason(run: Run, path: str, loss: Loss, skipped: Container[str], *, may_fork: bool) -> str:
@@ -55,7 +58,7 @@ def loss_reason(run: Run, path: str, loss: Loss, skipped: Container[str], *, may
         choices.append(undoing)
     paths = [each.path for each in loss.steps if each.run_id == first.run_id]
     whose = f"this run's committed {step_names(paths)}"
-    # The lost step is a descendant's.
+    # The lost step belongs to a child of this run, or to a further descendant.
     if first.run_id != run.id:
         whose = f"the committed {step_names(paths)} of run {first.run_id}, whose result this run has got"
     return (
