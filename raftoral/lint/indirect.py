@@ -14,10 +14,13 @@ An *activity* is a function that a workflow calls as a step. A replay uses its r
 its code is not followed, but the class of its result is. The same holds for a child workflow.
 
 The code found is hashed to detect changes to a deployed workflow. A *piece* is one hashed unit: a function, class
-or module variable. A *table* is a module variable that other statements fill, such as a dict of handlers.
+or module variable. A *table* is a module variable that other statements fill, such as a dict of handlers. Code
+that is no piece, such as the class attribute ``RATE = 3``, is hashed as a *line* of normalized text.
 
 `Names` resolves a name in the source to a `Function`, `Class`, `Variable` or `Module` of the project, or to something
-`External`. `raftoral.lint.references` lists what one function or statement refers to.
+`External`. Its ``top(module, node)`` resolves an expression such as ``shop.Order`` as if it stood at the top level of
+that module, and ``in_module(module, name)`` a bare name. `raftoral.lint.references` lists what one function or
+statement refers to.
 """
 
 from __future__ import annotations
@@ -91,7 +94,7 @@ class Reach:
         self._modules: dict[Module, None] = {}
         """The modules of the reachable code, whose statements may fill tables. Such dicts serve as ordered sets."""
         self._open_modules: dict[Module, None] = {}
-        """Modules that are passed as values or searched by name. Their members are treated like a class's."""
+        """Modules that are used as values, as in ``apply(rules)``. A member counts once any code uses its name."""
         self._attributes: set[str] = set()
         """The attribute names that reachable code uses, such as "total" for ``order.total()``."""
         self._patterns: set[str] = set()
@@ -157,8 +160,9 @@ class Reach:
                     self._code(statement, piece.module)
             case Class():
                 self._class(piece)
-                # Read the decorators and the class-level statements now, and the members whose names start with `__`.
-                # Other methods are read only once reachable code uses their names (`_members`).
+                # A class is a piece if the code may construct it. So read what belongs to the class as a whole: its
+                # decorators, its statements, and members such as `__init__`. A method such as `total` is read only once
+                # reachable code uses that name (`_members`).
                 for part in (*piece.node.decorator_list, *piece.node.keywords, *piece.node.body):
                     if not isinstance(part, _Definition):
                         self._in_class(part, piece)
@@ -185,7 +189,7 @@ class Reach:
             match use:
                 case references.Mention():
                     self._reference(use.target, instantiated=use.instantiated)
-                # Its code is followed, but it does not become a piece of its own.
+                # A function that is defined inside this code. It is followed, but becomes no piece of its own.
                 case references.Inner():
                     self._function(use.function)
                 # An activity or a child runs elsewhere, but its result comes back into the workflow.
@@ -304,7 +308,11 @@ class Reach:
             overridden.update(name for name, _ in members)
 
     def _include_member(self, name: str, owner: Class, definer: Class, part: ast.stmt) -> None:
-        """Include a member of ``owner``. ``definer`` is the class whose statement ``part`` defines it."""
+        """Include a member of ``owner``. ``definer`` is the class whose statement ``part`` defines it.
+
+        Suppose that `Rush` inherits `total` from `Order`. The line "Rush.total from Order" is then all that is added
+        here. The method's code is included with the members of `Order`, since the bases of a class are reachable too.
+        """
         if definer is owner:
             self._member(part, owner, name)
         else:  # Record the inheritance, so that adding an override later counts as a change.
@@ -340,7 +348,10 @@ class Reach:
         )
 
     def _member(self, part: ast.stmt, owner: Class, name: str = "") -> None:
-        """Include the nested class, method or class attribute that the statement ``part`` defines."""
+        """Include the nested class, method or class attribute that the statement ``part`` defines.
+
+        An assignment such as ``A = B = 3`` defines several attributes, and ``name`` says which one is meant.
+        """
         if not self._first_visit((part, name)):
             return
         if isinstance(part, ast.ClassDef):
@@ -370,6 +381,7 @@ class Reach:
                 return False
 
     def _in_class(self, part: ast.AST, owner: Class) -> None:
+        """Follow the references in a decorator, keyword or statement of a class, outside its methods."""
         self._follow(references.in_class(self._project, owner.module, part))
 
     def _add_line(self, owner: Class, name: str, line: str) -> None:
@@ -384,6 +396,7 @@ class Reach:
             if statement in self._seen or not any(each in self.pieces for each in tables):
                 continue
             self._seen.add(statement)
+            # After `@register("a")`, the table holds the class or function below it, so the workflow may call that.
             if isinstance(statement, ast.ClassDef):
                 self._reference(module.names.get(statement.name), instantiated=True)  # type: ignore[arg-type]
             elif isinstance(statement, ast.FunctionDef):

@@ -92,6 +92,7 @@ def age_at(now: int) -> bytes:
     The age is the clock by which retention is counted; it advances only while the group is up. 0.1.0 counted by
     timestamps. So the age starts at the timestamp ``now``, and the retention periods that have begun keep running.
     """
+    # `u64` returns eight bytes, so this writes the number twice.
     return 2 * keyspace.u64(now)
 
 
@@ -106,20 +107,23 @@ def encode_run(run: Run, events: Sequence[bytes]) -> Iterator[tuple[bytes, bytes
     prefix = keyspace.history_prefix(run.id, run.generation)
     for position, (at, data) in enumerate(zip(times, events, strict=True)):
         yield prefix + keyspace.u64(position), at.to_bytes(keyspace.STAMP_BYTES, "big") + data
+    # One stored text, that no node can execute the run yet, has been reworded.
     reason = NOBODY_YET if run.reason == _NOBODY_UP else run.reason
-    # `raftoral.machines.legacy.entries` also calls this, after it has applied an old log entry with today's code. That
-    # code sets fields which 0.1.0 lacked, and all members must store the same bytes. So drop those fields, and derive
-    # the newer ones from the old: ``chain`` is the history's hash, ``key_generation`` the generation in idempotency
-    # keys, and ``ended_age`` the age from which retention counts.
+    # Keep only the fields that 0.1.0 had, and derive the newer ones from those. Suppose that one member has applied a
+    # log entry under 0.1.0, and another applies it after its conversion, with today's code, and then calls this.
+    # Today's code sets more fields, but both members must store the same bytes.
     run = runs.Run(*run[:_RUN_FIELDS])._replace(  # type: ignore[arg-type]
         length=Position(len(events)),
         size=sum(map(len, events)),
+        # The hash of the history.
         chain=history.extend_chain(b"", events),
         warned_of_length=False,
         # ``reason`` says why a run is paused or blocked. If a node executes the run (``owner``), only the reason of a
         # pause is kept.
         reason=(run.paused or "") if run.owner else reason,
+        # The generation that goes into its steps' idempotency keys.
         key_generation=run.generation,
+        # Retention counts from this age, which here equals the timestamp; see `age_at`.
         ended_age=run.ended_at,
     )
     yield keyspace.record_key(run.id), run.encode()

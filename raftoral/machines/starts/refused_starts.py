@@ -63,6 +63,7 @@ def command_for(
     parent = children.parent_of(begin.parent)
     assert parent is not None, "only a run or a schedule posts a start"
     # A parent with a `path` is the step of a run. One without is a schedule, which has no code to receive an error.
+    # Nor can a run receive it once it has stopped waiting for this child (`_is_open`).
     is_awaited = parent.path and parent.awaited and _is_open(reader, parent)
     # `REVIVE` only retries a child that exists, so no start is lost if it is refused.
     if is_awaited or begin.policy == commands.REVIVE:
@@ -77,9 +78,9 @@ def command_for(
     # `failure_of` returns the error's name, message and details.
     cause, message, _ = failure_of(error)
     if len(begin.run_id) > child_ids.LENGTH_MAX:
-        # The id is too long to be stored, so use its shortened form, `top-level run/generation/digest`. A child's id
-        # must match its parent and step, and release 0.5 knows no shortened ids. So the record names the top-level run
-        # as its parent and the digest as its step, and only its message names the real ones.
+        # A deep child's id, `order-1/0/ship/0/...`, is too long to be stored. Use its short form, `order-1/0/~DIGEST`.
+        # A replica checks that a child's id is `parent/generation/step`, and one of release 0.5 knows no short forms.
+        # So the record names `order-1` as its parent and `~DIGEST` as its step. Only its message names the real ones.
         top_level, generation, path = parent.child().split("/")
         link = children.Parent(top_level, int(generation), path, awaited=False, asked=parent.asked)
         begin = replace(begin, run_id=link.child(), parent=link.encode())
@@ -138,8 +139,10 @@ def record(context: CommandContext, command: commands.RefuseStart) -> Result:
     parent = children.parent_of(command.parent)
     # Check that the id is valid, and that a child's matches its parent.
     starting.check_id(command.run_id, parent)
-    # Refuse the command if the id belongs to another Raft group.
+    # Refuse the command if the id belongs to another Raft group. `fenced` also refuses a new id in a range that this
+    # group has passed on to a newer group.
     check_slot(context.txn, command.run_id, fenced=True)
+    # The id is in use: by a run, or by one that was deleted and whose id is still reserved.
     if runs.find(context.txn, command.run_id) or purged_runs.find(context.txn, command.run_id):
         return ok_result("known")
     # Refuse it for now if the keys of an earlier run with this id are still being deleted.
@@ -167,7 +170,8 @@ def record(context: CommandContext, command: commands.RefuseStart) -> Result:
         history.encode(started, floats=True),
         history.encode(history.RunEnded(runs.FAILED, failure)),
     ]
-    # The fields about code and owner are empty. ``unstarted`` marks the record as one that only holds a refusal.
+    # The fields about code and owner are empty, and `append` sets ``length`` and ``size``. ``unstarted`` marks the
+    # record as one that only holds a refusal. Its retention is counted from ``ended_age``, the group's uptime so far.
     run = runs.Run(
         command.run_id,
         name,
