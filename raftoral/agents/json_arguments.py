@@ -1,19 +1,18 @@
 """Finds the arguments that JSON would change on their way from an agent's tool to a step of the workflow.
 
-A tool may defer its call, and the workflow then runs a function for it as a step (`raftoral.agents.running`). A person
-approves an `Order` whose validator has turned 5 euros into 500 cents. A run that started before the upgrade to 3.0
-records the call as JSON, which release 2.0 must be able to replay. The step's function validates that again, to 50,000.
-So the run is *parked*, blocked until its code changes, before the call is recorded. Newer runs use
-`raftoral.agents.step_values` instead.
+An AI agent's tool may defer its call, and the workflow then runs a function for it as a step. Suppose that the tool
+gets an `Order` whose validator has turned 5 euros into 500 cents. The order goes to the workflow as JSON, and the step
+validates it again, which gives 50,000 cents. To prevent that, the run is *parked*: blocked until its code changes.
 
-Each side knows only half:
+This concerns only runs that started before the upgrade to release 3.0, since release 2.0 must be able to replay them.
+Newer runs pass exact values (`raftoral.agents.step_values`).
 
-- The agent has the objects, but not the function. If the call needs an approval, the workflow tries the function's
-  validation (`effect_of_reading`), and sends the result with the approval. Otherwise the agent assumes that the
-  function declares the classes that the tool got (`is_changed`).
-- The workflow has the function, but only the JSON. So it sees what a validator changes, but not what a serializer has
-  dropped. It calls `effect_of_reading` once more before the step, since release 2.0 has recorded calls without any
-  check.
+There are two checks, because each side knows only half:
+
+- The workflow has the step's function, but only the JSON. `effect_of_reading` validates that for the function. It sees
+  what a validator changes, but not what a serializer has dropped.
+- The agent has the objects, but not the function. `is_changed` assumes that the function declares the objects' own
+  classes. If a person had to approve the call, it also gets the result of the first check, with the approval.
 """
 
 from __future__ import annotations
@@ -78,9 +77,11 @@ def is_changed(args: Mapping[str, Any], effect: str) -> bool:
     """Return whether a step would get other data than ``args``. ``effect`` is from `effect_of_reading`, or ""."""
     if effect == CHANGES:
         return True
-    # The function keeps what the JSON has. That is enough if no serializer has masked or dropped anything in it.
+    # The function keeps what the JSON has. That is enough if the JSON (`_loaded`) has all that the objects hold
+    # (`_data`), so that no serializer has masked or dropped anything.
     if effect == _KEEPS and _data(args) == _loaded(args):
         return False
+    # It is still unclear, so try each value with its own class in place of the type that the function declares.
     return any(map(_is_changed_by_own_class, args.values()))
 
 
@@ -93,7 +94,7 @@ def _is_changed_by_own_class(value: Any) -> bool:
         return any(map(_is_changed_by_own_class, value.values()))
     if isinstance(value, list | tuple | set | frozenset):
         return any(map(_is_changed_by_own_class, value))
-    # Of the rest, only models and dataclasses are checked.
+    # Of the rest, only models and dataclasses are checked. `members_of` returns their fields by name.
     if members_of(value) is None:
         return False
 
@@ -125,4 +126,5 @@ def _data(value: Any) -> Any:
 
 
 def _loaded(value: object) -> Any:
+    """Return the data that the workflow finds in a value's JSON, which the serializers of its classes have written."""
     return json.loads(as_text(value), parse_constant=str)  # NaN would differ from itself.

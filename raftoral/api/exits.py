@@ -9,6 +9,9 @@ it that:
   get the node killed. So the node keeps a file locked while it stops (`announcing_stop`), and the siblings wait for
   that (`wait_for_sibling`).
 
+Python itself closes its thread and process pools, the *executors*, before `atexit`. So `ExitHook` offers an earlier
+moment too, for work that needs them. `has_application_threads` tells whether the process is about to exit then.
+
 This module imports no server. `raftoral.api.gunicorn` handles gunicorn's deadline.
 """
 
@@ -115,7 +118,8 @@ def has_application_threads() -> bool:
     """Return whether a thread keeps this process running, besides the main thread and those that the exit ends."""
     for thread in threading.enumerate():
         if not thread.daemon and thread is not threading.main_thread():
-            # The module of the thread's function, or else of its class.
+            # Python ends the executors' threads when it exits. They are recognized by the module of the thread's
+            # function, or else of its class.
             module = getattr(getattr(thread, "_target", None) or thread, "__module__", "")
             if module not in (__name__, "concurrent.futures.thread", "concurrent.futures.process"):
                 return True
@@ -125,6 +129,8 @@ def has_application_threads() -> bool:
 # ------------------------------------------------------------------ the processes of one server
 def server_drain_s() -> float | None:
     """If Hypercorn is stopping all its processes, return how long their requests may take. Otherwise return None."""
+    # In a process of Hypercorn, the main thread is inside one of these two functions. Their arguments are the server's
+    # configuration, and the event by which it tells all its processes to stop.
     module = sys.modules.get("hypercorn.asyncio.run")
     for name in ("asyncio_worker", "uvloop_worker"):
         variables = main_thread_locals(getattr(module, name, None))
@@ -186,6 +192,7 @@ async def wait_for_sibling(data: str, stop_grace_s: float) -> None:
         start_s = SIGNAL_SKEW_S if _start_method() else 0.0
     socket = unix.socket_of(data)
     await _wait_while(lambda: socket.is_socket() and not _is_sibling_stopping(data), start_s)
+    # Then wait for the end of the stop, in rounds. A further round follows if the node has touched the file.
     seconds = stop_grace_s + CLOSE_S
     while _is_sibling_stopping(data):
         touched_at = _touched_at(data)
@@ -198,6 +205,7 @@ async def wait_for_sibling(data: str, stop_grace_s: float) -> None:
 
 
 def _touched_at(data: str) -> int | None:
+    """Return when the stopping node last touched its file, or None if the file is gone."""
     with suppress(OSError):
         return Path(data, STOPPING).stat().st_mtime_ns
     return None

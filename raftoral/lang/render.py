@@ -6,6 +6,9 @@
     3 |   return totl
       |          ^^^^ did you mean `total`?
 
+Related places, such as an earlier definition, are underlined with dashes. If an error has a *fix*, a list of edits, a
+help line below shows the corrected source: "= help: write `return total`".
+
 The output has no terminal escapes. A front end may add color.
 """
 
@@ -39,6 +42,7 @@ def render(diagnostic: Diagnostic, source: Source) -> str:
         width = max(1, len(source.line(line)) - column + 1)
         length = max(1, min(label.span.end - label.span.start, width))
         marks.setdefault(line, []).append((column, length, marker, label.text))
+    # The width of the line numbers, to the left of the bar.
     gutter = len(str(max(marks)))
     line, column = source.place(diagnostic.span.start)
     blank = " " * gutter + " |"
@@ -55,6 +59,7 @@ def render(diagnostic: Diagnostic, source: Source) -> str:
         text = source.line(number)
         shown = text if len(text) <= _LINE_MAX else text[:_LINE_MAX] + " ..."
         out.append(f"{number:>{gutter}} | {shown}".rstrip())
+        # Each underline gets a row of its own, the rightmost first.
         for at, length, marker, words in sorted(marks[number], reverse=True):
             # Copy tabs into the padding, so that the caret stays aligned.
             pad = "".join("\t" if c == "\t" else " " for c in text[: at - 1])
@@ -81,10 +86,12 @@ def _show_first_fix(diagnostic: Diagnostic, source: Source) -> list[str]:
         line_edits = tuple(edit for edit in edits if source.place(edit.span.start)[0] == number)
         count = 1 + sum(edit.text.count("\n") for edit in line_edits)
         fixed, _ = apply_fixes(source.text, [Fix(title="", edits=line_edits)])
-        # The edits have turned this line into ``count`` lines.
+        # The edits have turned this line into ``count`` lines. If one of them is too long to show, skip them all.
         lines = [line.strip() for line in fixed.split("\n")[number - 1 :][:count]]
         if max(map(len, lines)) <= _LINE_MAX:
             words = "write " + ", and on the next line ".join(f"`{line}`" for line in lines)
+            # A fix of lines 3 and 9 reads "write `a`", and then "in line 9, write `b`". The number is left out in the
+            # first help line, and for the line of the error itself.
             place = (
                 f"in line {number}, "
                 if number != source.place(diagnostic.span.start)[0] and bool(shown)

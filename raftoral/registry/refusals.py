@@ -196,7 +196,7 @@ def _pass_or_refuse(dotted: str, rule: Rule | None) -> None:
     frame = current.f_back.f_back
     assert frame is not None
     file, line = frame.f_code.co_filename, frame.f_lineno
-    # Code that is typed into a debugger has a file name such as "<stdin>".
+    # Code that is typed into a debugger has a file name such as "<stdin>". And without a rule, nothing is forbidden.
     if file.startswith("<") or rule is None:
         return
     if not _allowed.has(Path(file), line, rule.code, dotted):

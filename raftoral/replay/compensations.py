@@ -4,15 +4,17 @@ A *compensation* undoes a completed step when the saga around it fails. A saga h
 fails to rent a car. It cancels the hotel first, but the hotel's service is down for a day. If the saga ran that
 compensation inline, the flight would stay booked all day too.
 
-So each compensation runs in a branch of its own. The saga (`raftoral.replay.effects.sagas`) yields one `Compensate` for
-each step, newest first, and then `AwaitCompensations`. The saga's branch is the compensation's *caller*. The caller can
-start older compensations while one keeps failing. If the caller is cancelled, it leaves them running; they are then
-*detached*. The run ends only after the last one, and its error reports those that have failed.
+So each compensation runs in a *branch* of its own: a generator that runs concurrently with the rest of the workflow.
+The saga (`raftoral.replay.effects.sagas`) yields one `Compensate` for each step, newest first, and then
+`AwaitCompensations`. The saga's branch is the compensation's *caller*. The caller can start older compensations while
+one keeps failing. If the caller is cancelled, it leaves them running; they are then *detached*. The run ends only after
+the last one, and its error reports those that have failed.
 
 A `Compensate` (``step``) also holds its own state: whether it is ``over``, its ``error``, and whether it is
 ``detached``. A branch's ``blocked`` is what it waits for.
 
 This is only bookkeeping. `raftoral.replay.scheduler` resumes the branches that these methods return.
+`open_calls` lists the compensations that are registered, so that a check can compare them between two versions of code.
 """
 
 from __future__ import annotations
@@ -49,10 +51,10 @@ class Compensations:
     def __init__(self) -> None:
         self.running: dict[str, Branch] = {}
         """The branch of each compensation that has started and not ended."""
-        # The compensations that have ended with an error.
         self.failed: dict[str, Compensate] = {}
-        # An operator has given these up, with `raftoral skip`.
+        """The compensations that have ended with an error."""
         self.skipped: set[str] = set()
+        """The compensations that an operator has given up."""
         self.unwound: set[str] = set()
         """The activity steps, with a compensation or without, of the sagas that have run their compensations."""
         self.in_doubt: dict[str, Compensate] = {}
@@ -81,7 +83,8 @@ class Compensations:
         branch = Branch(
             Scopes(), step.path, compensation=step, caller=caller, variables=caller.variables.copy()
         )
-        # A cancellation is deferred while `shield` is positive.
+        # `Scopes` is the state of the blocks that a branch is in. A cancellation is deferred while its `shield` is
+        # positive.
         branch.scopes.shield = 1
         # `flow` is the generator that takes the compensating step.
         branch.generator = step.flow()
@@ -104,7 +107,8 @@ class Compensations:
         del self.running[step.path]
         if error is not None:
             self.failed[step.path] = step
-            # The saga will raise this failure in the caller. Note which step has failed, for a later retry of the run.
+            # Unless the compensation is detached, the saga will raise this failure in the caller. The error's `origin`
+            # says which step has failed. Note that, for a later retry of the run.
             if caller is not None and not step.detached and (origin := origins.origin_of(error)):
                 caller.add_failures([origin])
         # The caller continues if it waits for this very compensation, or for several that have now all ended.
@@ -114,6 +118,7 @@ class Compensations:
     # -------------------------------------------------------------- the end of the run
     def defer_end(self, end: Callable[[], None]) -> None:
         """Keep the function that ends the run or its generation, until no compensation is running."""
+        # A *generation* is one history of the run. It also ends when the workflow continues as new, with an empty one.
         self._deferred_end = end
 
     def end_run_if_due(self) -> None:

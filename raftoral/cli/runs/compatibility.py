@@ -2,6 +2,13 @@
 
 Before a deploy, 5,000 live orders are replayed on the new code, and a line for each would be unreadable. So runs with
 the same sequence of steps and the same outcome are reported together, as one *shape*. The cluster is not modified.
+
+`live_histories` fetches the histories, `replay_by_shape` checks them, and `one_of_each_shape` picks a few to save as
+files. Besides a *divergence*, where the code takes other steps than the history, the check looks for three things:
+
+- The code would undo (*compensate*) a completed step differently.
+- The run has a signal that it has not read yet, and the code changes that signal's type.
+- The run waits for a timer. That is compatible, but the timer keeps its old end (`TIMERS_NOTE`).
 """
 
 from __future__ import annotations
@@ -141,8 +148,8 @@ def one_of_each_shape(samples: Iterable[Sample]) -> Iterator[HistoryView]:
     seen: set[Hashable] = set()
     for history, _, run in samples:
         events = [*map(decode, history.events)]
-        # Keep only the start of the description. The rest has the arguments of an activity, or the id of a child or of
-        # another run, which differ from run to run.
+        # `waiting_for` describes the wait in words. Cut off what differs from run to run: the arguments of an activity,
+        # after " = ", and the id of a child or of another run, after " run ".
         waiting_for = run.waiting_for.partition(" = ")[0].partition(" run ")[0] if run else ""
         calls: list[Hashable] = []
         for event in events:
@@ -170,6 +177,7 @@ def has_pending_timer(events: Iterable[Event]) -> bool:
     pending: set[str] = set()
     for event in events:
         match event:
+            # A callback waits for an outside caller's answer. It has a `due` time only if it has a time limit.
             case history.TimerStarted(path, due) | history.CallbackOpened(path, _, due) if due:
                 pending.add(path)
             case (
@@ -241,13 +249,12 @@ def replay_by_shape(
     watchdog.start()
     try:
         for history, runs, run in histories:
-            # The verdict says whether the run can move to the code. `is_compensation` means that the obstacle is a
-            # compensation (the undoing of a completed step) that has changed or cannot be compared. `render_verdict`
-            # returns no lines for a compatible history (`FITS`).
             verdict = check_history(history, code, run, watchdog)
+            # `is_compensation` means that the obstacle is a compensation that has changed or cannot be compared.
+            # `render_verdict` describes the obstacle, and returns no lines if there is none.
             divergence = [] if verdict.is_compensation and other_undo else render_verdict(verdict)
             if http and not divergence and (unread := _changed_unread_signal(http, history, code)):
-                # Report the signal as the divergence, without the flags of the replay's own result.
+                # The signal is the only obstacle. `FITS` is the verdict that has no reason or flags of its own.
                 divergence, verdict = [unread], FITS
             if http is not None and run is not None and not divergence:
                 for warning in verdict.warnings:
@@ -258,6 +265,7 @@ def replay_by_shape(
             # key, or each run would get a shape of its own.
             problem = "" if verdict.position else verdict.reason
             key = history.version, steps, not divergence, problem, verdict.crashes
+            # The first history with this key is the shape's example. Later ones only add to its count.
             first = Shape(
                 version=history.version,
                 example=history.run_id,

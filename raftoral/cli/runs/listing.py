@@ -2,9 +2,6 @@
 
 ``raftoral list --status failed`` may match thousands of runs, and shows the newest 100. A cursor alone would not give
 the next page, since that needs the same filters. So a full page ends with the whole command for the next one.
-
-A run is *held* while a step waits for an operator's decision, and its *owner* is the node that executes it. A
-*notation* formats values in the workflow's language. `reword` adapts the wording of a stored message for display.
 """
 
 from __future__ import annotations
@@ -97,6 +94,7 @@ def list_(
             attributes=parse_attributes(attribute),
             where=where,
         )
+        # The column "waits for" shows values in the notation of the workflow's language. Only live runs wait.
         notations = notations_for(http, [] if as_json else [v for v in views if not v.ended])
     from raftoral.cli.shared import render
     from raftoral.interface.explanations import task_of, waits_for
@@ -111,10 +109,13 @@ def list_(
                 v.id,
                 # A Django task is shown by its own name.
                 task_of(v) or f"{v.name} v{v.version}",
+                # A run is held while a step waits for an operator's decision.
                 f"{v.status} (held)" if v.held else v.status,
+                # The node that executes the run.
                 str(v.owner or ""),
                 str(v.events),
                 render.timestamp(v.started_at),
+                # Why the run is paused or parked, in the current wording, or else what it waits for.
                 reword(v.reason) or ("" if v.ended else waits_for(v, notations[v.name, v.version])),
             )
             for v in views

@@ -67,7 +67,8 @@ def check_arguments(
         # A diagnostic can point to the declaration only if that is in the same file.
         declared = param.name.span if param.origin is checker.definitions else None
         given[name] = checker.value(arg.value, param.type, f"`{name}` of {subject}", declared)
-    # After a misspelt name, do not also report the intended argument as missing.
+    # `fee(amout: 10)` has got an error for the misspelt name, so do not also report `amount` as missing. Such a call
+    # has an argument that filled no parameter of its own, and has added a diagnostic.
     has_misplaced = len(given) != len(args) and len(checker.diagnostics) != count_before
     if not partial and not has_misplaced:
         _fill_defaults(checker, given, params, subject, span)

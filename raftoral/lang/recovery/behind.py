@@ -74,6 +74,7 @@ def refuted_lines(
         # A statement is unreachable because of the lines before it, so that error says nothing about its repair.
         if error.code == _UNREACHABLE_STATEMENT:
             continue
+        # A blind repair has no more specific diagnosis than that of a plain syntax error.
         is_blind = any(guess.code == _PLAIN_SYNTAX_ERROR for guess in line_guesses)
         if is_blind or not error.fixes:
             lines.add(line)
@@ -147,6 +148,7 @@ def _uncertain_lines(
         if not is_in_body or any(guess.code in _NESTING_CODES for guess in line_guesses):
             return None
         uncertain.add(index)
+        # A repair may have edited other lines than its own, so distrust each changed line of this definition.
         uncertain.update(
             n
             for n, other_start in enumerate(definition_starts)

@@ -8,8 +8,9 @@ left no event, so the Raft group does not know of it, and a retry would charge a
   that, the node that executes the retried run finds the same steps, and *holds* them: they wait for an operator's
   decision, or *verdict*. The rule is in `raftoral.replay.doubt`.
 
-The node that executes a live run uses `note` too. That happens if the code must not go on before the verdict on a step
-that has ended in doubt, such as a terminated child, and that step is not listed yet.
+A live run can have such steps too. Suppose that an operator terminates a child while it charges the card. The parent's
+step has then ended in doubt, and its code may have to wait for a verdict before it goes on. The group cannot see that
+by itself, so the parent's *owner*, the node that executes it, reports the step with `note`.
 """
 
 from __future__ import annotations
@@ -35,31 +36,35 @@ if TYPE_CHECKING:
     from raftoral.machines.records.runs import Run
     from raftoral.machines.retry.truncation import Cut
 
-# Keys below a run's prefix: the `Termination` that its retry has stored, whether `note` has listed the steps of its own
-# termination, and whether that termination interrupted no step.
+# The keys that this module stores below a run's prefix.
 _TERMINATION: Final = b"I"
+"""Holds the `Termination` that the run's retry has stored."""
 _IS_NOTED: Final = b"J"
+"""Exists once `note` has listed the steps of the ended run."""
 _WAS_AT_REST: Final = b"M"
+"""Exists if no attempt was in flight when the run was terminated."""
 
 
 def note(context: CommandContext, command: NoteDoubts) -> Result:
     """List steps as ended in doubt, except those on which an operator may have decided since the report was made."""
     txn = context.txn
     before = runs.find(txn, command.run_id)
-    # The report is about another history of the run, as before a retry.
+    # A retry starts a new history, with the next `generation`. A report on an earlier one no longer applies.
     if before is None or before.generation != command.generation:
         return ok_result("dropped")
     if before.live:
         # The report was made when the history had `command.length` events. Find the verdicts that were given since.
         later = map(history.decode, runs.history(txn, before.id, command.length))
         resolved = {each.path for each in later if isinstance(each, history.StepResolved)}
-    # Only the first report on an ended run counts. A second could list a step again that an operator has resolved.
+    # A report on an ended run must cover its whole history. Only the first counts, since a second could list a step
+    # again that an operator has resolved.
     elif before.length == command.length and txn.get(_key(before, _IS_NOTED)) is None:
         txn.put(_key(before, _IS_NOTED), b"")
         resolved = set()
     else:
         return ok_result("dropped")
     run = before
+    # The name of the error with which the steps are listed.
     error = "Cancelled" if before.live else "Terminated"
     for path, activity in zip(command.paths, command.activities, strict=False):
         # The verdict on a step that has ended is recorded at a path like `charge#verdict`.
@@ -90,8 +95,8 @@ def for_retry(
         return termination(reader, run)
     dropped = map(events.__getitem__, cut.dropped)
     ended = {each.path for each in dropped if isinstance(each, history.ActivityEnded)}
-    # A `Termination` has the time of the run's end, the length of the history that the retry keeps, and the `spared`
-    # steps. Those do not count as interrupted, since their outcome is known.
+    # The `spared` steps do not count as interrupted, since their outcome is known: an operator has declared it, or they
+    # have ended in the part of the history that the retry drops.
     return Termination(at=ended_at, length=len(cut.kept), spared=sorted({*ended, *not_done}))
 
 
@@ -102,7 +107,8 @@ def mark_at_rest(txn: Transaction, run: Run) -> None:
 
 def could_attempt(run: Run) -> bool:
     """Return whether a run was terminated at a time when it could have an attempt in flight."""
-    # A run that was still waiting in its queue, or for its delayed start, has attempted nothing.
+    # A run has attempted nothing while it waits to be let in by its queue (`unadmitted`), or for its delayed start
+    # (`starts_at`). And only an owner makes attempts.
     has_waited = run.unadmitted or run.starts_at
     return run.status == runs.TERMINATED and bool(run.owner) and not has_waited
 

@@ -77,9 +77,9 @@ class JointStop:
 
         following = asyncio.create_task(follow())
         try:
-            # If this node's stop has no time limit, `for_unrepeatable` waits here until no peer needs the node.
-            # Otherwise it returns at once, and `poll_until` waits for the same, but only until the limit.
+            # This waits until no peer needs the node, but only for as long as this node's stop has no time limit.
             await wait.for_unrepeatable(lambda: not following.done())
+            # With a time limit, wait for the same until that is reached.
             left_s = grace_ends + STALLED_S - asyncio.get_running_loop().time()
             await poll_until(following.done, left_s)
         finally:
@@ -93,6 +93,7 @@ class JointStop:
             node for node in self._reports.known if node != host.node and self._responds(node)
         ]
         stopping = [node for node in present if self._reports.known[node].stops]
+        # The groups that would lose their majority if all stopping nodes left. Without any, no peer need be asked.
         groups = {group for group in host.groups if self._lacks_majority(group, stopping)}
         needy = []
         for node in stopping if groups else ():
