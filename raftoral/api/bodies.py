@@ -2,6 +2,7 @@
 
 Parsing takes far more memory than the bytes do, so a few large requests could exhaust a node. Up to 1 MiB is read at
 once. A larger body first waits until only a few others are in memory, and its items are counted before it is parsed.
+The caller supplies that wait as the function ``admit``.
 """
 
 from __future__ import annotations
@@ -69,6 +70,7 @@ async def _read(request: Request, admit: Callable[[], Awaitable[None]] | None) -
         async with asyncio.timeout(None) as timeout:
             async for chunk in request.stream():
                 data += chunk
+                # The body has just turned out to be large. The raised limit keeps this from happening twice.
                 if len(data) > limit and limit < BODY_BYTES_MAX and admit is not None:
                     await admit()
                     limit = BODY_BYTES_MAX
@@ -89,8 +91,9 @@ def check_json_items(data: bytes) -> bytes:
         return sum(map(text.count, (b",", b"[", b"{"))) > _JSON_ITEMS_MAX
 
     if len(data) > SMALL_BODY_BYTES_MAX and has_too_many(data):
-        # The first count has included the commas and brackets inside strings. Count again without those. `subn` stops
-        # after a key and a value for each item that arguments may have. A text with more strings is too large anyway.
+        # The first count has included the commas and brackets inside strings. So remove the strings, and count again.
+        # The arguments of a call may have `ARGUMENT_ITEMS_MAX` items, each with two strings: a key and a value. `subn`
+        # stops after that many, and a body that reaches the number is refused.
         outside_strings, strings = _STRING.subn(b"", data, count=2 * ARGUMENT_ITEMS_MAX)
         if strings == 2 * ARGUMENT_ITEMS_MAX or has_too_many(outside_strings):
             raise LimitExceeded(

@@ -10,11 +10,14 @@ only by yielding the effect. So an update's handler cannot:
 ``with scope("kitchen")`` has the path ``kitchen/status``, so no filter would find the run by it (RPY31).
 
 A *group* is a `Parallel`, a `Race` or a `ForEach`; its concurrent *branches* cannot set an outer checkpoint either.
-`Names` resolves the names in one function, and its ``kinds`` are the inferred types of the local variables.
 
-An *effect* describes a step, and ``names.effect(call)`` names the one that a call creates, such as "Update".
-``names.target`` resolves an expression to a `Function` or a module `Variable`. A `Function` has its local ``names``,
-the function around it (``outer``), and the class of which it is a method (``owner``).
+The lint reads source code without running it. ``names`` (a `Names`) resolves the names in one function:
+
+    names.kinds          the inferred type of each local variable, such as "cell"
+    names.effect(call)   the effect, or description of a step, that a call creates, such as "Update"
+    names.target(node)   the `Function` or module `Variable` to which an expression refers
+    names.function       the function itself, with its local ``names``, the function around it (``outer``), and the
+                         class of which it is a method (``owner``)
 """
 
 from __future__ import annotations
@@ -55,8 +58,8 @@ def check_checkpoints(names: Names, visitor: Visitor) -> None:
             # Check `Race(...)` once, and not again for each option that is chained to it.
             case ast.Call() if innermost_call(node) is node:
                 _check_effect(node, names, cells, visitor)
-            # `street.set(...)` without `yield from`, on a checkpoint of an enclosing function. For one of this
-            # function's own, RPY01 reports it.
+            # `street.set(...)` without `yield from`, on a checkpoint of an enclosing function. If the variable is this
+            # function's own, the general rule for effects that are not yielded (RPY01) reports it.
             case ast.Expr(ast.Call(ast.Attribute(ast.Name(name), "set" | "update")) as call) if (
                 name in cells and name not in names.kinds
             ):
@@ -109,10 +112,12 @@ def _setters(
 
     ``seen`` has the functions that were read already, each with its names for the checkpoints.
     """
-    # After `handler = lambda new: ...`, the lambda is read where `handler` is used.
+    # `values` has the expressions of the variables that are assigned once. So after `handler = lambda new: ...`, the
+    # lambda is read where `handler` is first used.
     values = lazy_values(names.function)
     pending = [*nodes]
     for node in pending:  # The list grows during iteration.
+        # A definition sets nothing by itself. The last case below reads a function where it is used.
         if isinstance(node, ast.FunctionDef | ast.ClassDef):
             continue
         pending += ast.iter_child_nodes(node)
@@ -121,6 +126,8 @@ def _setters(
                 yield names.function, node
             case ast.Name(name) if name in values:
                 pending.append(values.pop(name))
+            # A function is called, or passed by name as in `Update(..., handler)`. If it can see one of the
+            # checkpoints, search its body too.
             case ast.Call(callee) | (ast.Name() as callee):
                 target = names.target(callee)
                 if isinstance(target, Function):
@@ -190,7 +197,7 @@ def _checkpoint_keys(names: Names) -> tuple[set[str | None], set[str | None], bo
     function = names.function
     top: set[str | None] = set()
     nested: set[str | None] = set()
-    # The one decorator is `@durable`.
+    # A decorator besides `@durable` could create checkpoints of its own.
     is_complete = len(function.node.decorator_list) == 1
     # `walk` yields each effect and each yield, also in helpers. `where` is the `Names` of the function that has it.
     for where, node, is_nested in walk(names, function.node.body):

@@ -9,6 +9,9 @@ publishes an event for that key. Each key has a built-in run, its *hub*, which k
     in the hub's group           on_event_read       the run's code has received it, if the hub wants to know
     in the hub's group           remove_subscriber   the subscription ends
 
+Raft groups send each other commands as numbered messages, through a *send queue*. A publication reaches its hub as a
+`SignalWithStart`: a signal that starts its run if that does not exist.
+
 A subscription's *token* is the number of the message that has requested it. It tells the subscriber from a later run
 with the same id.
 """
@@ -49,9 +52,9 @@ def receive(
         if context.origin is None:
             raise UsageError("a subscription comes from a send queue")
         runs.check_known_id(command.subscriber)
-        # ``context.origin`` says which message between groups has brought this command. ``lost`` is the period whose
-        # work a restore has lost, from the backup to the restore. It is usually empty.
+        # ``context.origin`` says which message has brought this command.
         _sending_group, message_number = context.origin
+        # ``lost`` is the period from a backup to its restore, whose work the cluster has lost. It is usually empty.
         hubs.add_subscriber(
             context, command, token=message_number, lost=restored_runs.lost_dates(context)
         )
@@ -63,17 +66,16 @@ def receive(
     # `packed` is None.
     packed = kept_packed(context, command.payload)
     payload = packed or unpack_canonical(command.payload, "the payload of an event")
-    # A hub that was encrypted from its start refuses a plain event. A plain hub takes both kinds: it may date from
-    # before the cluster had keys and never end, and its code reads no payload.
+    # A hub that was encrypted from its start refuses a plain event (`check_sealed`). A plain hub takes both kinds. It
+    # may date from before the cluster had keys and never end, and its code reads no payload.
     if hub.encrypted:
         check_sealed(hub, payload)
     # Remember the event's id, so that a second publication of it is recognized.
     signal_mail.record_event_id(context.txn, hub.id, command.signal_id)
-    # An entry that was written before the cluster supported this feature must have the effect that it had then, or the
-    # replicas would differ.
+    # The expiry of ids came with a later release. A log entry from before that must have the effect that it had then,
+    # or the replicas would differ.
     if context.supports("bounded_topics"):
-        # The hub remembers the ids of events, to drop duplicates. If its key stays in use, it never ends, so old ids
-        # must expire here. Any other hub is purged with its ids.
+        # A hub's ids are deleted with the hub. But if its key stays in use, it never ends, so old ids must expire here.
         for expired in hubs.take_expired_ids(context, hub):
             context.txn.delete(mail.SIGNAL.seen_key(hub.id, expired))
         hubs.note_id(context, hub.id, command.signal_id)
@@ -113,7 +115,7 @@ def on_event_read(context: CommandContext, command: commands.EventRead) -> Resul
     txn, hub_id = context.txn, command.run_id
     # Ignore an id that lacks the form which a hub gives to the events that it forwards.
     if topic_ids.is_delivered_id(command.event_id) and runs.find(txn, hub_id) is not None:
-        # ``keep`` is how long the hub keeps events. It is 0 until the hub's code has taken its first step, and until
-        # then the hub does not know whether it must track who has read them.
+        # A hub gets its topic's settings from the first step of its own code. Until then ``keep``, the time for which
+        # it keeps events, is 0. A report that early is stored, in case the hub must track which events are read.
         receipts.on_read(txn, hub_id, command.event_id, is_early=not hubs.find(txn, hub_id).keep)
     return ok_result("told")

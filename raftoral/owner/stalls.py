@@ -10,6 +10,9 @@ bug. There are two checks:
   conditions of `raftoral.owner.decisions` on purpose, so that it is independent of the code that it watches.
 
 The *owner* is the node that executes the run, and a *settlement* is its proposal to append events.
+
+The module also has the reasons for parking a run whose own code is too slow, or crashes its node. Other modules detect
+those two cases.
 """
 
 from __future__ import annotations
@@ -97,20 +100,23 @@ def is_due(wait: Wait, reader: Reader, run_id: RunId, now: Millis) -> bool:
             # Without `due`, the owner has yet to record the timer's start.
             return wait.due is None or wait.due <= now
         case SignalWait():
+            # The signal has arrived in the run's mailbox, or the wait's timeout has passed.
             has_mail = runs.oldest_mail(reader, run_id, wait.effect.name) is not None
             return has_mail or (wait.due is not None and wait.due <= now)
         case UpdateWait():
+            # An *update* is a message whose sender awaits the workflow's response. One has arrived.
             return runs.oldest_update(reader, run_id, wait.effect.name) is not None
         case CallbackWait():
-            # The owner must act if the group has no record of the callback, if a result has arrived, or if its time is
-            # up.
+            # A *callback* waits for an outside system to report a result. The owner must act if the group has no record
+            # of it, if the result has arrived, or if its time is up.
             record = callbacks.find(reader, run_id, wait.path)
             has_result = callback_results.find(reader, run_id, wait.path) is not None
             return record is None or has_result or bool(record.overdue(now))
         # The owner itself makes these: a value such as `Now`, and the token of a callback.
         case ValueWait() | TokenWait():
             return True
-        # A step on another run. While the group has a record of it, the step is due once the reply is in `value`.
+        # A step on another run. While the group has a record of it, the step is due once the reply is in `value`. If
+        # the history shows it as sent, but the group has no record, the owner must send it again or end it.
         case AskWait():
             ask = asks.find(reader, run_id, wait.path)
             return wait.is_sent if ask is None else bool(ask.value)

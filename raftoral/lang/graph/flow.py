@@ -184,6 +184,7 @@ def simplify(flow: Flow) -> Flow:
 
 
 def _simplify(node: Node) -> Node:
+    # A branch takes the place of its first statement, since that statement itself may be dropped.
     def shorter(branches: tuple[Branch, ...]) -> tuple[Branch, ...]:
         return tuple(
             Branch(branch.label, simplify(branch.flow), place=_first_place(branch.flow))
@@ -195,6 +196,7 @@ def _simplify(node: Node) -> Node:
             # `receipt = card.charge(id)` becomes `card.charge`.
             return replace(node, text=node.text.partition("(")[0].rpartition(" = ")[2], clauses=())
         case End():
+            # `fail OutOfStock(item)` shows only `OutOfStock`, in at most 28 characters.
             return replace(node, text=node.text.partition("(")[0][:28])
         case Choice():
             return replace(node, branches=shorter(node.branches))
@@ -243,12 +245,14 @@ class _Reader:
         text = self._text[start:end].strip()
         if "\n" not in text:
             return text
+        # Drop the comments, which start with `#`. The pattern matches strings too, so that a `#` inside one stays.
         plain = STRING_OR_COMMENT.sub(lambda token: "" if token[0][0] == "#" else token[0], text)
         return _BRACKET_PADDING.sub(r"\1", " ".join(plain.split()))
 
     def _balance_parentheses(self, start: int, end: int) -> tuple[int, int]:
         """Widen a span to balance its parentheses: the span of `(a + b) * c` starts at `a`."""
         quiet = STRING_OR_COMMENT.sub(lambda token: " " * len(token[0]), self._text[start:end])
+        # In `a + b) * (c`, the depth falls to -1 (`lowest`) and ends at 0: one parenthesis is missing on each side.
         depth = lowest = 0
         for character in quiet:
             depth += (character == "(") - (character == ")")
@@ -316,6 +320,7 @@ class _Reader:
                 return [Step("undo", "completed steps")]
             case ast.SignalDef() | ast.QueryDef() | ast.UpdateDef():
                 return []  # Declarations are not steps.
+            # `require` is drawn as a choice. A run has reached its failure if the statement has raised an error (`!`).
             case ast.Require(_, condition, otherwise):
                 error = (End("fail", self.text(otherwise), place=f"{self._place(stmt)}!"),)
                 return [Choice(self.text(condition), (Branch("yes", ()), Branch("no", error)))]

@@ -104,14 +104,12 @@ def of_top_level(lineage: str) -> str:
 
 def has_restart(lineage: str) -> bool:
     """Return whether a message has restarted the run with this lineage, or one of its ancestors."""
-    # After a restore, a start by a message is not taken to repeat the lost run's start, since it may bring new work.
     return "@" in lineage
 
 
 def latest_time(lineage: str) -> int:
     """Return the time of the last call or signal that a lineage depends on; 0 if there is none."""
-    # After a restore, the caller compares the result with the time of the restore. For
-    # ``1767225600000+2@1767312000000``, the parts are the two times, without the generation.
+    # For ``1767225600000+2@1767312000000``, the parts are the two times, without the generation.
     parts = [each.partition("+")[0] for each in lineage.split("@")]
     # Times in milliseconds lie between 2**40 (the year 2004) and 2**48. A digest from `of_restart_by_ask` is smaller,
     # and the id of an outbox's row is larger.
@@ -139,8 +137,9 @@ def of_start(reader: Reader, start: StartRun) -> str:
     # The parent has been retried. The child that it started before may have been compensated and purged, and the new
     # child must not find the rows of those undone steps. So the lineage ends with the generation of the retry, which is
     # normally the parent's current one.
-    # But the parent may have continued as new since it requested this child. That begins another generation and, unlike
-    # a retry, sets `key_generation` to it. The generation before that one is then used.
+    # But suppose that it requested the child in generation 2, and has *continued as new* since: it has started an empty
+    # history as generation 3. Unlike a retry, that changes `key_generation`, here to 3, while the request has kept its
+    # old value (`parent.generation`). The generation before the new history is then used, which is 2.
     retried_as = (
         run.generation if run.key_generation == parent.generation else run.key_generation - 1
     )
@@ -152,7 +151,8 @@ def _since_scheduled_time(reader: Reader, schedule: str, start: StartRun) -> int
 
     That time is in the run's id, as in ``nightly@2026-11-25T09:00:00Z``. Return 0 if the schedule has fired by itself.
     """
-    # The schedule has this key for each run that it tracks beside its regular one, such as a backfilled run.
+    # The schedule has this key for each run that it tracks beside its regular one. A *backfilled* run is one: an
+    # operator has started it for a time in the past.
     if reader.get(keyspace.scheduled_key(schedule, start.run_id)) is None:
         return 0
     _schedule, _, scheduled_time = start.run_id.rpartition("@")

@@ -52,8 +52,8 @@ def record_owner(txn: Transaction, new: Run, old: Run) -> None:
     """
     if txn.get(KEEPS_OWNERS) is None:
         return
-    # Continue-as-new starts an empty history, which shows in a new `key_generation`. A retry keeps that number and only
-    # shortens the history, so the owners of the positions that remain are kept.
+    # A run that continues as new starts an empty history, so its earlier owners are dropped. Its `key_generation` then
+    # changes. A retry keeps that number and only shortens the history, so the owners of the remaining positions stay.
     is_new_history = new.key_generation != old.key_generation
     entries = (
         []
@@ -64,7 +64,8 @@ def record_owner(txn: Transaction, new: Run, old: Run) -> None:
         entries.append([new.length, new.owner, group_time.now(txn)])
     key = keyspace.run_prefix(new.id) + b"o"
     # Without a key, `owner_history` reports the current owner from position 0 on. Store the list only if that would be
-    # wrong.
+    # wrong: if it has several owners, or one that took over at a later position. The owner of a new history has had it
+    # from its start, whatever its length is by now.
     if len(entries) > 1 or (entries[0][_POSITION] and not is_new_history):
         txn.put(key, pack_record(entries[-ENTRIES_MAX:]))
     else:

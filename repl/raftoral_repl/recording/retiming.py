@@ -8,6 +8,9 @@ times, and then gets as many failures as the test has used.
 Such an *outage* is a series of failed attempts that time has ended, or that still lasts. It may end by a deadline, by a
 cancellation, or after a day, when the step is *held* for an operator. A history does not store every failed attempt of
 a long outage, so `Call.attempt` counts the stored ones, and `Call.number` all.
+
+A pause causes a second problem: a message that came just before a timeout may come just after it in the test.
+`moved_before` moves such messages earlier.
 """
 
 from __future__ import annotations
@@ -41,17 +44,20 @@ def find_outages(calls: Iterable[Call], time_limited: Container[Step]) -> dict[S
         by_step[call.step].append(call)
     for step, attempts in by_step.items():
         retried = [*takewhile(lambda each: each.is_retried, attempts)]
-        # The step is still being retried at the end of the history.
+        # The step is still being retried at the end of the history, so the outage has no known length.
         if len(retried) == len(attempts):
             outages[step] = Outage(len(retried), ATTEMPTS_MAX)
         elif retried and isinstance((end := attempts[len(retried)]).outcome, WorkflowFailed):
+            # `end` is the first attempt that was not retried, and it has failed. That ends an outage only if time was
+            # the cause, and not, say, a limit of three attempts.
             name = end.outcome.name
             # The step is known to be limited by time, or has so many attempts that some are not stored.
             is_long = step in time_limited or end.number > end.attempt
             # It ended with the same error that it was retried for, so time has run out.
             is_last_in_time = is_long and name == retried[-1].outcome.name
             if is_last_in_time or name in ("DeadlineExceeded", "Cancelled"):
-                # The cancellation came between two attempts, so the last number is no attempt.
+                # Without the event of a failed attempt (`failure`), a cancellation is taken to have come between two
+                # attempts. Then `end` does not count as one.
                 is_unstarted = name == "Cancelled" and end.failure is None
                 outages[step] = Outage(len(retried), end.number - is_unstarted)
     return outages
@@ -68,6 +74,7 @@ def with_outages(
             continue
         attempts = in_test[call.step].attempts if call.step in in_test else ATTEMPTS_MAX
         # The last retried failure repeats for the remaining attempts. The call that ended the outage is left out.
+        # With 3 stored failures and 10 attempts in the test, the failures occur 1, 1 and 8 `times`.
         if call.attempt <= min(attempts, outage.retried):
             is_last = call.attempt == outage.retried
             yield call._replace(times=attempts - call.attempt + 1 if is_last else 1)
