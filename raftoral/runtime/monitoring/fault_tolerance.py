@@ -243,7 +243,7 @@ def _ready_spare(cluster: ClusterSnapshot, group: GroupView) -> int:
 
 def _lagging(cluster: ClusterSnapshot, group: GroupView) -> set[int]:
     """Return the responsive voters that the group's leader reports as lagging."""
-    # Each row of ``lagging`` starts with a group and one of its voters.
+    # Each row of ``lagging`` starts with a group and one of its members. That may be a learner, which has no vote.
     reported = {
         node
         for each in cluster.symptoms.values()
