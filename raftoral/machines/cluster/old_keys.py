@@ -39,7 +39,7 @@ def record_restore(txn: Transaction, taken_at: int, now: int) -> None:
         # release 2.0, and that deadline still holds. `reopening` has the time at which it resumed work, or 0.
         until = deadline(txn, reopening.read(txn).at)
     else:
-        # By default, a cluster recognizes a repeated start for `ID_RETENTION_MS`, so a caller may repeat one that long.
+        # By default, a cluster recognizes a repeated start for 30 days, so a caller may repeat one that long.
         # Its run may then sleep for a day, and start a child, which is a new run too. The lost cluster can have started
         # that child only if a day has passed between the backup and the restore. So the backup's age is added.
         backup_age = max(now - taken_at, 0)
