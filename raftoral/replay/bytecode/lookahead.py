@@ -28,7 +28,6 @@ from weakref import WeakKeyDictionary
 
 from raftoral.replay.bytecode.evaluation import Evaluator, Scope, failing
 from raftoral.replay.bytecode.reach import can_reach_raise, reachable_waits
-from raftoral.replay.effects.sagas import Saga
 from raftoral.replay.inlets import ANY_TEXT, Inlet
 
 if TYPE_CHECKING:
@@ -119,7 +118,9 @@ def is_last(generator: object) -> bool:
         return scopes.is_last()
     # Each branch of a race is wrapped in a `Saga`, which undoes its steps if it fails. That frame yields steps of its
     # own only after a failure, so leave it out.
-    own = (each for each in scopes if each.code is not Saga.__iter__.__code__)
+    own = (
+        each for each in scopes if not (each.is_ours and each.code.co_qualname == "Saga.__iter__")
+    )
     return not any(map(Evaluator().may_block, own))
 
 
