@@ -175,7 +175,7 @@ def _diagnose_change(was: Step, now: Step) -> tuple[str, str, list[str]]:
         return "arguments", f"{label(was)} {changes}", differences
     # An activity, or a step on another run.
     if was.kind in ("compute", "ask"):
-        # A recorded call is a list that starts with the name of its activity, or only a digest if it is long.
+        # A recorded call is a list that starts with the name of its activity, even if a digest replaces the rest.
         before, after = unpack(was.arguments), unpack(now.arguments)
         if isinstance(before, list) and isinstance(after, list) and before[0] != after[0]:
             message = f"{label(was)} called {before[0]!s}, and calls {after[0]!s} now"

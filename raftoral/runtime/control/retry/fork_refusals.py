@@ -94,7 +94,7 @@ def explain_copied_subscription(
             f"run {run_id} has subscribed to {next(iter(copied_hubs))} there, but a fork would get none of its events. "
             f"{fork_command(run_id, events, position)} subscribes again, and gets the kept events"
         )
-    # Case 3: the source receives an event whose `Subscribe` a fork would not execute, and going back does not help.
+    # Case 3: the source receives an event whose `Subscribe` a fork would not execute, even from the suggested position.
     if copied_hubs or _has_event_without_subscribe(later):
         return (
             f"run {run_id} receives an event of an earlier subscription, which a fork would not get. Fork it "
